@@ -39,7 +39,7 @@ _SUMMED_PIXELS = 2**16  # of a region, whose features are summed in float32; mor
 # power of 1.5, and by the width of the thinner region, as a share of 5 pixels. Regions of less than a quarter
 # of the size of the other merge at a lower cost, so that fewer caps of plain sky stay on a roof. Chosen on
 # BSDS500 val at 100, 200 and 400 superpixels.
-_LEAST_CONTOUR, _CONTOUR_POWER, _FULL_WIDTH, _FULL_SHARE = 0.05, 1.5, 5.0, 0.25
+LEAST_CONTOUR, _CONTOUR_POWER, _FULL_WIDTH, _FULL_SHARE = 0.05, 1.5, 5.0, 0.25
 
 # A merge in full focus costs 1 + this number times as much. Of 60 superpixels, some 25 then lie on an object
 # that fills an eighth of the image, in place of 5.
@@ -187,7 +187,7 @@ def _find_borders(
             rows, cols = np.divmod(sides, leaves.shape[1])
             places = rows // factor * contours.shape[1] + cols // factor
         beside = np.maximum(*contours.ravel()[places])
-        borders = np.stack([np.ones(len(beside)), np.log(_LEAST_CONTOUR + beside)])
+        borders = np.stack([np.ones(len(beside)), np.log(LEAST_CONTOUR + beside)])
     return _join_pairs(leaves.ravel()[sides], n_regions, borders)
 
 
@@ -376,12 +376,6 @@ def _merge_costs(
     costs *= np.minimum(widths / _FULL_WIDTH, 1)[edges].min(axis=0)
     shares = sizes[edges].min(axis=0) / sizes[edges].max(axis=0)
     return costs * np.sqrt(np.minimum(shares / _FULL_SHARE, 1))
-
-
-def mean_contours(borders: np.ndarray) -> np.ndarray:
-    """Return the geometric mean of the contours along each border, (E,), from 0 to 1; see `RegionGraph`."""
-    lengths, contours = borders
-    return np.exp(contours / lengths) - _LEAST_CONTOUR
 
 
 def _find_cheapest_for_both(

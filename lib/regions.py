@@ -14,7 +14,7 @@ from lib.files.picture import as_array
 from lib.merging import MergeTree, RegionGraph, merge_graph, redraw_graph
 from lib.outputs.drawing import draw_boundaries
 from lib.runtime.errors import InputError, need, size_text
-from lib.selecting import select_pixels
+from lib.selecting import select_object
 from lib.slic import SoftAssignment
 
 if TYPE_CHECKING:
@@ -146,13 +146,12 @@ class Superpixels:
     ) -> np.ndarray:
         """Return the mask (H, W), bool, of the object at some points, without what lies at others.
 
-        Points are (row, column), in the order of the clicks: the first ones say what the object is, later
-        ones correct details. Raises an InputError if a point lies outside the image or its mask, or if
-        nothing was merged.
+        Points are (row, column), in the order of the clicks, each in the middle of what it adds or removes.
+        Raises an InputError if a point lies outside the image or its mask, or if nothing was merged.
         """
         if self.graph is None:
             raise InputError("objects need merged regions: `fine_factor` above 1 and connected superpixels")
-        return select_pixels(self.graph, inside, outside)
+        return select_object(self.graph, self.image_rgb, inside, outside)
 
     def connected(self) -> Self:
         """Return a copy with connectivity enforced; see `enforce_connectivity`."""

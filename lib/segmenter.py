@@ -38,7 +38,7 @@ from lib.merging import (
 from lib.regions import Superpixels
 from lib.runtime.device import Stopwatch, allocate, full_precision, to_device
 from lib.runtime.errors import InputError
-from lib.selecting import select_regions
+from lib.selecting import select_object
 from lib.settling import merge_and_settle
 from lib.slic import check_n_spixels, fit_grid_to_mask, slic, slic_labels
 from model import N_BASE_CHANNELS, SSNPix, without_position
@@ -487,12 +487,13 @@ class Segmenter:
             graph = graph._replace(contour_weight=contour_weight)
             if objects is not None:
                 graph = graph._replace(objects=label_of_regions(graph.leaves, objects))
-            if picture.focus is not None:
-                return graph._replace(focus=focus_on_map(graph, picture.focus))
-            if picture.points is not None:
-                at = graph.leaves[tuple(picture.points.T)]
-                return graph._replace(focus=select_regions(graph, at[at != OUTSIDE]).astype(np.float64))
-            return graph
+            focus = picture.focus
+            if picture.points is not None:  # each is on an object of its own
+                points = picture.points[graph.leaves[tuple(picture.points.T)] != OUTSIDE]
+                focus = np.zeros(labels.shape, bool)
+                for point in points:
+                    focus |= select_object(graph, picture.rgb, point)
+            return graph if focus is None else graph._replace(focus=focus_on_map(graph, focus))
 
     def merge(
         self, clustered: Clustered, n_spixels: int, *, connected: bool = True, exact: bool = False

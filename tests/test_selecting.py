@@ -2,70 +2,140 @@
 
 import numpy as np
 import pytest
+from hypothesis import given, settings, strategies as st
+from PIL import Image
+from skimage.data import astronaut
 
-from lib.merging import RegionGraph
+from lib.inference.tracking import Tracker
 from lib.runtime.errors import InputError
-from lib.selecting import select_pixels
 from ssn_superpixels import Segmenter, shipped_weights
 
-ROW, COL = np.indices((120, 160))
-IS_DISC = np.hypot(ROW - 60, COL - 60) < 35
-IMAGE = np.where(IS_DISC[..., None], (220, 60, 40), (90, 110, 90)).astype(np.uint8)
+ROW, COL = np.indices((120, 200))
+IS_RED, IS_BLUE = np.hypot(ROW - 60, COL - 60) < 35, np.hypot(ROW - 50, COL - 150) < 25
+GREEN, RED, BLUE = (90, 110, 90), (220, 60, 40), (40, 60, 220)
+IMAGE = np.array([GREEN, RED, BLUE], np.uint8)[IS_RED + 2 * IS_BLUE]
 
 
 def iou(mask, other):
     return np.sum(mask & other) / np.sum(mask | other)
 
 
+def load(weights):
+    return Segmenter.from_checkpoint(shipped_weights(weights))
+
+
+@pytest.fixture(scope="module")
+def segmenter():
+    return load("contour")
+
+
+@pytest.fixture(scope="module")
+def portrait(segmenter):
+    return segmenter(astronaut()[:400:2, ::2], 100)
+
+
 @pytest.mark.parametrize("weights", ["contour", "small"])  # the second finds no contours
-def test_a_point_cuts_out_a_disc(weights):
-    regions = Segmenter.from_checkpoint(shipped_weights(weights))(IMAGE, 60)
+def test_each_point_cuts_out_its_disc(weights):
+    regions = load(weights)(IMAGE, 60)
     mask = regions.select([(60, 60)])
-    assert mask.shape == (120, 160)
-    assert mask.dtype == bool
-    assert iou(mask, IS_DISC) > 0.9
-    assert not regions.select([(60, 60)], [(60, 62)])[60, 62]
+    assert (mask.shape, mask.dtype) == ((120, 200), bool)
+    assert iou(mask, IS_RED) > 0.95
+    assert iou(regions.select([(50, 150)], [(60, 60)]), IS_BLUE) > 0.95
+    assert iou(regions.select(np.array([(60, 60), (50, 150)])), IS_RED | IS_BLUE) > 0.95
+    assert not regions.select([]).any()
+    assert not regions.select([], [(60, 60)]).any()
 
 
-def test_a_mask_and_its_errors():
-    segmenter = Segmenter.from_checkpoint(shipped_weights("contour"))
-    regions = segmenter(IMAGE, 60, mask=COL < 130)
-    assert iou(regions.select([(60, 60)]), IS_DISC) > 0.9
-    for point in ((60, 140), (60, 160), (-1, 60)):
-        with pytest.raises(InputError, match=r"lies outside the image, 160x120, or its mask"):
+def test_composites_and_frames_of_videos(segmenter):
+    still = np.zeros((120, 200, 4), np.float32)
+    composite = load("contour_composite")(IMAGE, 60, extra=still)
+    tracker = Tracker(segmenter, [20, 60])
+    tracker.segment(IMAGE, None)
+    frame = tracker.segment(IMAGE, (still[..., :2], still[..., 2:]))
+    for regions in (composite, *(level.superpixels for level in frame.levels)):
+        assert iou(regions.select([(60, 60)]), IS_RED) > 0.95
+
+
+def test_a_large_photo_with_an_object_of_a_few_pixels(segmenter):
+    image_rgb = np.array(Image.fromarray(IMAGE).resize((2000, 1200), Image.Resampling.NEAREST))
+    is_large = (image_rgb == RED).all(axis=2)
+    image_rgb[1000:1010, 1200:1210] = 255
+    regions = segmenter(image_rgb, 60)
+    assert regions.reduced_by > 1
+    assert iou(regions.select([(600, 600)]), is_large) > 0.95
+    assert iou(regions.select([(1005, 1205)]), (image_rgb == 255).all(axis=2)) > 0.9
+
+
+def test_a_stripe_is_no_object_of_its_own(segmenter):
+    image_rgb = IMAGE.repeat(3, axis=0).repeat(3, axis=1)
+    is_disc = (image_rgb == RED).all(axis=2)
+    image_rgb[is_disc & (np.arange(600) % 4 < 2)] = 255
+    assert iou(segmenter(image_rgb, 60).select([(180, 180)]), is_disc) > 0.9
+
+
+@pytest.mark.parametrize("offset", [1, 2, 4])
+def test_a_click_at_the_border_changes_little(segmenter, offset):
+    regions = segmenter(IMAGE, 60)
+    assert iou(regions.select([(60, 60)], [(60, 95 - offset)]), IS_RED) > 0.88
+    assert iou(regions.select([(60, 60), (60, 95 + offset)]), IS_RED) > 0.88
+
+
+def test_not_this_takes_a_part_away(segmenter):
+    is_cap = IS_RED & (COL > 68)
+    regions = segmenter(np.where(is_cap[..., None], np.uint8((200, 75, 50)), IMAGE), 60)
+    assert iou(regions.select([(60, 50)]), IS_RED) > 0.9
+    assert iou(regions.select([(60, 50)], [(60, 81)]), IS_RED & ~is_cap) > 0.9
+
+
+def test_neighbours_of_one_colour_are_parted(segmenter):
+    is_either = IS_RED | (np.hypot(ROW - 60, COL - 118) < 28)
+    regions = segmenter(np.array([GREEN, RED], np.uint8)[1 * is_either], 60)
+    assert iou(regions.select([(60, 55)], [(60, 122)]), IS_RED) > 0.9
+
+
+def test_known_objects_have_contours(segmenter):
+    regions = segmenter(np.full_like(IMAGE, 120), 60, within=IS_RED)
+    assert iou(regions.select([(60, 60)]), IS_RED) > 0.95
+
+
+POINTS = st.lists(st.tuples(st.integers(0, 199), st.integers(0, 255)), min_size=1, max_size=12, unique=True)
+
+
+@settings(max_examples=25, derandomize=True, deadline=None)
+@given(POINTS, st.integers(0, 12))
+def test_the_mask_agrees_with_every_click(portrait, points, n_inside):
+    mask = portrait.select(points[:n_inside], points[n_inside:])
+    assert [mask[point] for point in points] == [idx < n_inside for idx in range(len(points))]
+
+
+@settings(max_examples=15, derandomize=True, deadline=None)
+@given(POINTS)
+def test_a_click_inside_only_adds(portrait, points):
+    assert not (portrait.select(points[:-1]) & ~portrait.select(points)).any()
+
+
+def test_neighbouring_clicks_of_both_kinds(portrait):
+    mask = portrait.select([(65, 108)], [(65, 109)])
+    assert mask[65, 108:110].tolist() == [True, False]
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (1, 9), (5, 3)])
+def test_tiny_images(segmenter, shape):
+    assert segmenter(np.zeros((*shape, 3), np.uint8), 1).select([(0, 0)])[0, 0]
+
+
+def test_a_mask_and_its_errors(segmenter):
+    regions = segmenter(IMAGE, 60, mask=COL < 85)
+    assert iou(regions.select([(60, 60)]), IS_RED & (COL < 85)) > 0.95
+    assert not regions.select([(60, 84), (5, 84)])[:, 85:].any()
+    for point in ((60, 140), (60, 200), (-1, 60)):
+        with pytest.raises(InputError, match=r"lies outside the image, 200x120, or its mask"):
             regions.select([point])
     with pytest.raises(InputError, match="merged regions"):
         segmenter(IMAGE, 60, connected=False).select([(60, 60)])
 
 
-def make_strip(contours):
-    """Return the graph of square regions in a row, with the mean contour of each border between them.
-
-    Around them lies a region that none of them touches.
-    """
-    n_regions = len(contours) + 1
-    leaves = np.repeat(np.arange(n_regions, dtype=np.int32), 8)[None].repeat(8, axis=0)
-    edges = np.stack([np.arange(n_regions - 1), np.arange(1, n_regions)])
-    borders = np.stack([np.full(n_regions - 1, 8.0), 8 * np.array(contours, float)])
-    sizes, means = np.full(n_regions + 1, 64.0), np.zeros((n_regions + 1, 1))
-    return RegionGraph(np.pad(leaves, 1, constant_values=n_regions), sizes, means, edges, borders)
-
-
-def test_clicks_meet_at_the_strongest_contour():
-    graph = make_strip([0, 0.2, 0.8, 0.2, 0])
-    mask = select_pixels(graph, [(5, 5)], [(5, 45)])
-    np.testing.assert_array_equal(mask[5, 1:49:8], [True, True, True, False, False, False])
-
-
-def test_a_region_with_both_kinds_of_clicks_is_split_between_them():
-    graph = make_strip([0.8, 0.8])
-    mask = select_pixels(graph, [(5, 10)], [(5, 15)])
-    np.testing.assert_array_equal(np.flatnonzero(mask[5, 9:17]), [0, 1, 2, 3])
-
-
-def test_later_clicks_hold_one_region_each():
-    graph = make_strip([0.0] * 7)
-    first = [(row, 5) for row in range(1, 6)]
-    np.testing.assert_array_equal(select_pixels(graph, first, [(5, 37)])[5, 1:65:8], [True] * 2 + [False] * 6)
-    mask = select_pixels(graph, [*first, (5, 53)], [(5, 37)])
-    np.testing.assert_array_equal(mask[5, 1:65:8], [True, True, False, False, False, False, True, False])
+def test_focus_is_on_the_object_of_each_point(segmenter):
+    plain, focused = (segmenter(IMAGE, 40, focus=points) for points in (None, [(60, 60), (50, 150)]))
+    for is_disc in (IS_RED, IS_BLUE):
+        assert len(np.unique(focused.labels[is_disc])) > 1.5 * len(np.unique(plain.labels[is_disc]))
