@@ -21,7 +21,7 @@ from skimage.segmentation import random_walker
 
 from lib.cli.types import weight_file
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
-from ssn_superpixels import Segmenter
+from ssn_superpixels import Segmenter, Superpixels
 
 FRAME = "00012"
 N_CLICKS, WANTED_IOU = 20, 0.85
@@ -70,56 +70,71 @@ def walk_pixels(image_rgb: np.ndarray, clicks: Sequence[Click]) -> np.ndarray:
     return random_walker(image_rgb, seeds, beta=1000, mode="cg_j", tol=0.01, channel_axis=-1) == 1
 
 
-def main(argv: Sequence[str] | None = None) -> dict[str, list[float]]:
+def click_and_score(regions: Superpixels, truth: np.ndarray) -> tuple[list[Click], list[float], list[float]]:
+    """Correct a mask again and again; return the clicks, and the IoU and the seconds of each."""
+    mask = np.zeros_like(truth)
+    clicks: list[Click] = []
+    ious, times = [], []
+    for _ in range(N_CLICKS):
+        clicks.append(clicks[-1] if np.array_equal(mask, truth) else find_click(truth, mask))
+        inside = [(row, col) for row, col, is_inside in clicks if is_inside]
+        outside = [(row, col) for row, col, is_inside in clicks if not is_inside]
+        start = time.perf_counter()
+        mask = regions.select(inside, outside)
+        times.append(time.perf_counter() - start)
+        ious.append(measure_iou(mask, truth))
+    return clicks, ious, times
+
+
+def summarize(ious: np.ndarray) -> str:
+    """Return the scores of a method in a line, from the IoU of each frame after each click, (n, 20)."""
+    means = " ".join(f"{ious[:, n_clicks - 1].mean():.3f}" for n_clicks in REPORTED)
+    is_enough = ious >= WANTED_IOU
+    n_needed = np.where(is_enough.any(axis=1), is_enough.argmax(axis=1) + 1, N_CLICKS).mean()
+    losses = -np.diff(ious).min(axis=1)
+    return (
+        f"IoU {means} after {', '.join(map(str, REPORTED))} clicks; {n_needed:.1f} clicks to {WANTED_IOU}; "
+        f"a click costs over 0.1 in {np.sum(losses > 0.1)} of {len(ious)} frames, at most {losses.max():.3f}"
+    )
+
+
+def main(argv: Sequence[str] | None = None) -> dict[str, list[list[float]]]:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--davis2017_root", type=Path, required=True, help="folder that contains DAVIS/")
     parser.add_argument("--videos", type=Path, help="text file with the names of videos; default: all")
     parser.add_argument("--weights", type=weight_file, default=DEFAULT_BASE_WEIGHTS, help="weight file")
     parser.add_argument("--nspix", type=int, default=200, help="number of superpixels")
+    parser.add_argument("--size", type=int, nargs=2, metavar=("W", "H"), help="resize frames to these pixels")
     parser.add_argument("--compare", action="store_true", help="also run the other two methods")
     args = parser.parse_args(argv)
     segmenter = Segmenter.from_checkpoint(args.weights)
     frames = sorted(args.davis2017_root.glob(f"DAVIS/JPEGImages/480p/*/{FRAME}.jpg"))
     if args.videos:
         frames = [frame for frame in frames if frame.parent.name in args.videos.read_text().split()]
-    ious: dict[str, list[list[float]]] = {"select": []}
+    if not frames:
+        parser.error(f"no video of {args.davis2017_root}/DAVIS/JPEGImages/480p has a frame {FRAME}.jpg")
+    results: dict[str, list[list[float]]] = {"select": []}
     times = []
     for frame in frames:
-        annotation = args.davis2017_root / "DAVIS/Annotations/480p" / frame.parent.name / f"{FRAME}.png"
-        truth, image_rgb = np.asarray(Image.open(annotation)) > 0, np.asarray(Image.open(frame))
-        regions = segmenter(image_rgb, args.nspix)
-        mask, clicks = np.zeros_like(truth), []
-        ious["select"].append([])
-        for _ in range(N_CLICKS):
-            clicks.append(find_click(truth, mask))
-            start = time.perf_counter()
-            mask = regions.select(
-                *([click[:2] for click in clicks if click[2] is side] for side in (True, False))
-            )
-            times.append(time.perf_counter() - start)
-            ious["select"][-1].append(measure_iou(mask, truth))
+        image = Image.open(frame).convert("RGB")
+        image = image.resize(args.size or image.size)
+        annotation = Image.open(
+            args.davis2017_root / f"DAVIS/Annotations/480p/{frame.parent.name}/{FRAME}.png"
+        )
+        truth = np.asarray(annotation.resize(image.size, Image.Resampling.NEAREST)) > 0
+        clicks, ious, of_clicks = click_and_score(segmenter(image, args.nspix), truth)
+        results["select"].append(ious)
+        times.append(of_clicks)
+        print(frame.parent.name, *(f"{iou:.2f}" for iou in ious), flush=True)
+        small = image.reduce(REDUCED)
+        small_truth = np.asarray(annotation.resize(small.size, Image.Resampling.NEAREST)) > 0
         for method in (grab_cut, walk_pixels) if args.compare else ():
-            small = np.asarray(Image.fromarray(image_rgb).reduce(REDUCED))
-            is_object = np.asarray(
-                Image.fromarray(truth).resize(small.shape[1::-1], Image.Resampling.NEAREST)
-            )
-            found = [measure_iou(method(small, clicks[:n_clicks]), is_object) for n_clicks in REPORTED]
-            ious.setdefault(method.__name__, []).append(found)
-        print(frame.parent.name, *(f"{iou:.2f}" for iou in ious["select"][-1]), flush=True)
-    needed = [
-        next((n for n, iou in enumerate(each, 1) if iou >= WANTED_IOU), N_CLICKS) for each in ious["select"]
-    ]
-    lost = [
-        sum(np.diff(each[:n_clicks]).min() < -0.1 for each in ious["select"]) for n_clicks in (8, N_CLICKS)
-    ]
-    ious["select"] = [[each[n_clicks - 1] for n_clicks in REPORTED] for each in ious["select"]]
-    results = {name: np.mean(of_frames, axis=0).tolist() for name, of_frames in ious.items()}
-    for name, scores in results.items():
-        text = " ".join(f"{score:.3f}" for score in scores)
-        print(f"{name}: IoU {text} after {', '.join(map(str, REPORTED))} clicks ({len(frames)} frames)")
-    milliseconds = 1000 * np.median(times)
-    print(f"select: {np.mean(needed):.1f} clicks to an IoU of {WANTED_IOU}, {milliseconds:.0f} ms each")
-    print(f"frames where a click costs more than 0.1: {lost[0]} in 8 clicks, {lost[1]} in {N_CLICKS}")
+            masks = (method(np.asarray(small), clicks[: idx + 1]) for idx in range(N_CLICKS))
+            results.setdefault(method.__name__, []).append([measure_iou(mask, small_truth) for mask in masks])
+    for name, of_frames in results.items():
+        print(f"{name}: {summarize(np.array(of_frames))}")
+    first, second, *_, last = 1000 * np.median(times, axis=0)
+    print(f"select: {first:.0f} ms for the first click, {second:.0f} for the second, {last:.0f} for the last")
     return results
 
 
