@@ -6,7 +6,7 @@ import re
 import tempfile
 import time
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -17,10 +17,12 @@ from demo_clicks import (
     CUT_OUT,
     FOCUS,
     OBJECTS,
+    ZOOM,
     Click,
+    Marks,
+    View,
     cut_out,
     draw_objects,
-    scale,
     show,
     write_objects,
 )
@@ -43,7 +45,7 @@ TRAINING = "python train_base_model.py --data_root photos --recipe finetune --ou
 OFFLINE = {"HF_HUB_OFFLINE": "1", "GRADIO_ANALYTICS_ENABLED": "False", "no_proxy": "*"}
 # The result is as wide as the page allows, but not higher than a screen.
 STYLE = ".result img { max-height: 700px; }"
-KEPT_PIXELS = 25_000_000  # of the photos whose superpixels stay in memory, for all visitors together
+KEPT_PIXELS = 13_000_000  # whose superpixels stay in memory, beside those of the largest photo
 # What the browser of a visitor may load: files of this page, and what these contain.
 OWN_FILES = b"default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:"
 
@@ -56,13 +58,14 @@ def segment(
     compactness: float,
     n_iter: int,
     points: Sequence[tuple[int, int]],
+    view: View | None = None,
     *,
     device: Any,
     folder: Path,
 ) -> tuple[Any, str]:
     """Return the superpixels of an image in `folder`, and the start of the command that makes them.
 
-    More lie on the objects at `points`, (x, y).
+    More lie on the objects at `points`, (x, y). With a `view`, that part is segmented alone.
     """
 
     def typed(file: str) -> str:
@@ -99,15 +102,32 @@ def segment(
     if points:
         line += " --focus " + " ".join(f"{x},{y}" for x, y in points)
     focus = [(y, x) for x, y in points] or None
+    if view:
+        image_rgb, extra, focus = image_rgb[view.pixels], None if extra is None else extra[view.pixels], None
+        n_spixels = min(n_spixels, max(1, view.height * view.width // 8**2))  # narrower ones have no contours
     return segmenter(image_rgb, n_spixels, extra=extra, focus=focus), line
 
 
-def write(
-    regions: Any, name: str, overlay: str, color: str, width: int, ending: str, *, folder: Path
-) -> tuple[Any, Path]:
-    """Return the overlay, a PIL image, and a file to download, which is written."""
+def keep_recent(device: Any, folder: Path) -> Callable[..., tuple[Any, str]]:
+    """Return `segment`, with a memory of its last results."""
+    recent: dict[str, tuple[Any, str]] = {}
+
+    def segment_once(*wanted: Any) -> tuple[Any, str]:
+        key = repr(wanted)
+        known = recent.pop(key) if key in recent else None
+        result = recent[key] = known or segment(*wanted, device=device, folder=folder)
+        while sum(sorted(each.labels.size for each, _ in recent.values())[:-1]) > KEPT_PIXELS:
+            del recent[next(iter(recent))]
+        return result
+
+    return segment_once
+
+
+def write(regions: Any, name: str, drawing: Sequence[Any], ending: str, *, folder: Path) -> tuple[Any, Path]:
+    """Return the overlay, a PIL image, and a file to download; `drawing` is style, colour and width."""
     from PIL import Image, ImageColor
 
+    overlay, color, width = drawing
     result = Path(tempfile.mkdtemp(dir=folder))
     field = "annotations" if ending in ANNOTATIONS else ending.partition(".")[0]
     files = {"overlay": result / "overlay.png", field: result / f"{Path(name).stem}_{ending}"}
@@ -119,6 +139,40 @@ def write(
     if field != "overlay":
         files["overlay"].unlink()
     return picture, files[field]
+
+
+def present(
+    regions: Any, objects: Any, marks: Marks, style: Sequence[Any], kind: str, *, folder: Path
+) -> tuple[Path, Path]:
+    """Write the picture of the page, and the file of some `kind` to download."""
+    photo, view = Path(str(marks.file)).name, marks.zoom or View(0, 0, *objects.shape)
+    is_focusing = bool(marks.clicks) and marks.clicks[-1].kind == FOCUS
+    shows_objects = bool(marks.names or marks.zoom) and not is_focusing
+    gives_objects = bool(marks.names) and kind in OBJECTS
+    if not (shows_objects and gives_objects):
+        drawn = "overlay.png" if kind in OBJECTS else kind
+        overlay, file = write(regions, photo, style, drawn, folder=folder)
+    if gives_objects:
+        file = write_objects(regions, objects, marks.names, photo, kind, folder=folder)
+    if shows_objects:
+        picture = draw_objects(regions.image_rgb, objects, view)
+    else:
+        picture = overlay.crop((view.left, view.top, view.left + view.width, view.top + view.height))
+    return show(picture, view, marks.clicks, folder=folder), file
+
+
+def add_click(marks: Marks, index: Sequence[int], is_on_result: bool, action: str, name: str) -> Marks:
+    """Add a click at (x, y) of the photo, or of the result as it is shown."""
+    view, (x, y) = View(0, 0, *lib.read_image_shape(Path(str(marks.file)))), index
+    if is_on_result:
+        view = marks.zoom or view
+        factor, step = view.scale
+        x, y = view.left + x * step // factor, view.top + y * step // factor
+    if not view.has(x, y):  # at the very edge
+        return marks
+    if action == ZOOM:
+        return marks._replace(zoom=view.zoom_in(x, y))
+    return marks._replace(clicks=(*marks.clicks, Click(x, y, action, name, view)))
 
 
 def load_own_files_alone(app: Any) -> Any:
@@ -148,7 +202,7 @@ def read_field(field: Any, value: Any, highest: float | None = None) -> Any:
 
 def lay_out(gr: Any, models: Sequence[str], n_trained_iter: int) -> tuple[list[Any], ...]:
     """Put the fields on the page; return uploads, settings, choices of what is drawn, and results."""
-    gr.Markdown("# Superpixels\nDrop a photo, or click an example. A click on an object cuts it out.")
+    gr.Markdown("# Superpixels\nDrop a photo. A click on an object cuts it out; zoom in on a small one.")
     with gr.Row():
         with gr.Column(scale=2, min_width=300):
             image = gr.Image(CAT, label="Image", height=260)
@@ -164,14 +218,16 @@ def lay_out(gr: Any, models: Sequence[str], n_trained_iter: int) -> tuple[list[A
             gr.Examples(EXAMPLES, [image, second_file, model], example_labels=["Cat", "Moving gravel"])
         with gr.Column(scale=5, min_width=300):
             with gr.Row():
-                action = gr.Radio(CLICKS, value=CUT_OUT, label="A click means")
+                action = gr.Radio(CLICKS, value=CUT_OUT, label="A click means", min_width=280)
                 name = gr.Dropdown(
                     ["object"],
                     value="object",
                     label="Object: type a name for each, such as cat 1, cat 2",
                     allow_custom_value=True,
                 )
-                undo = gr.Button("Take back the last click", size="sm")
+                with gr.Column(scale=0, min_width=180):
+                    undo = gr.Button("Take back the last click", size="sm")
+                    zoom_out = gr.Button("Show the whole photo", size="sm")
             options = {"interactive": False, "buttons": ["fullscreen"], "elem_classes": "result"}
             picture = gr.Image(label="Superpixels", **options)
             text = gr.Textbox(label="Result")
@@ -185,46 +241,24 @@ def lay_out(gr: Any, models: Sequence[str], n_trained_iter: int) -> tuple[list[A
             command = gr.Textbox(label="The same as a command", buttons=["copy"])
     uploads, settings = [image, second_file, own_weights], [model, count, compactness, n_iter]
     results = [picture, text, level, download, command]
-    return uploads, settings, [overlay, color, width, kind], results, [action, name, undo]
+    return uploads, settings, [overlay, color, width, kind], results, [action, name, undo, zoom_out]
 
 
 def build_app(args: Namespace, folder: Path) -> Any:
     """Return the page, a `gradio.Blocks`; uploads and results stay in `folder` for an hour."""
     os.environ |= {**OFFLINE, "GRADIO_TEMP_DIR": str(folder)}
     gr: Any = need("gradio", "the page needs Gradio: pip install -r requirements-demo.txt")
-    device = lib.resolve_device(args.device)
+    segment_once = keep_recent(lib.resolve_device(args.device), folder)
     weights = {"Base": args.base_model_weights, "Composite, two frames": args.comp_model_weights}
     n_trained_iter = [lib.Segmenter.from_checkpoint(path).n_iter for path in weights.values()]
 
-    recent: dict[str, tuple[Any, str]] = {}  # superpixels that were made last, and their commands
-
-    def segment_once(*wanted: Any) -> tuple[Any, str]:
-        """Return the result of `segment`, from memory where it is among the last ones."""
-        key = repr(wanted)
-        known = recent.pop(key) if key in recent else None
-        recent[key] = known or segment(*wanted, device=device, folder=folder)
-        while len(recent) > 1 and sum(each.labels.size for each, _ in recent.values()) > KEPT_PIXELS:
-            del recent[next(iter(recent))]
-        return recent[key]
-
-    def mark(upload: dict, marks: tuple, action: str, name: str, kind: str, place: gr.SelectData) -> tuple:
-        """Add a click on a photo; `marks` has the file of the photo, and the clicks on it."""
-        file, clicks = marks
-        if file != upload["path"]:
-            clicks = []
-        factor, step = 1, 1
-        if "result" in place.target.elem_classes:
-            factor, step = scale(lib.read_image_shape(Path(upload["path"])))
-        x, y = (each * step // factor for each in place.index)
-        name = (name or "").strip() or "object"
-        clicks = [*clicks, Click(x, y, action, name)]
-        if action != FOCUS and kind not in OBJECTS:
+    def mark(upload: dict, marks: Marks, action: str, name: str, kind: str, place: gr.SelectData) -> tuple:
+        """Add a click, and offer the names of all objects and a file of them."""
+        name, is_on_result = (name or "").strip() or "object", "result" in place.target.elem_classes
+        marks = add_click(marks.of(upload["path"]), place.index, is_on_result, action, name)
+        if action not in (FOCUS, ZOOM) and kind not in OBJECTS:
             kind = next(iter(OBJECTS))
-        names = dict.fromkeys([click.name for click in clicks if click.kind == CUT_OUT] + [name])
-        return (upload["path"], clicks), gr.Dropdown(list(names), value=name), kind
-
-    def take_back(marks: tuple) -> tuple:
-        return marks[0], marks[1][:-1]
+        return marks, gr.Dropdown(list(dict.fromkeys([*marks.names, name])), value=name), kind
 
     def update(values: dict) -> Iterator[dict]:
         """Show a result, or why there is none; a change of `settings` needs a new segmentation."""
@@ -232,10 +266,9 @@ def build_app(args: Namespace, folder: Path) -> Any:
         try:
             first, second, own = (values[each] and values[each]["path"] for each in uploads)
             model, count, compactness, n_iter = (read_field(each, values[each]) for each in settings)
-            style, color, width, kind = (read_field(each, values[each]) for each in drawing)
-            file, clicks = values[marks]
-            clicks = clicks if file == first else []
-            focus = [(click.x, click.y) for click in clicks if click.kind == FOCUS]
+            *style, kind = (read_field(each, values[each]) for each in drawing)
+            marked = values[marks].of(first)
+            focus = [(click.x, click.y) for click in marked.clicks if click.kind == FOCUS]
             wanted = [first, second, str(own or weights[model]), count, compactness, n_iter, focus]
             if wanted == values[shown]:
                 # The slider may still have its place from before its end moved.
@@ -246,30 +279,21 @@ def build_app(args: Namespace, folder: Path) -> Any:
             regions, line = segment_once(*wanted)
             if wanted != values[shown]:
                 yield {shown: wanted, level: gr.Slider(maximum=count, value=count)}
-            objects, names = cut_out(regions, clicks)
-            photo, shows_objects = Path(first).name, bool(names) and clicks[-1].kind != FOCUS
-            counts = f"--nspix {count}"
-            if n_spixels < count:
-                regions, counts = regions.at(n_spixels), f"--levels {n_spixels} {count}"
-            line += f" {counts} --overlay {style} --out overlay.png --save_labels labels.h5"
-            if not shows_objects or kind not in OBJECTS:
-                drawn = "overlay.png" if kind in OBJECTS else kind
-                overlay, file = write(regions, photo, style, color, width, drawn, folder=folder)
-            if names and kind in OBJECTS:
-                file = write_objects(regions, objects, names, photo, kind, folder=folder)
-                line = f"# with {photo} and {file.name} in a folder named photos\n{TRAINING}"
-            if shows_objects:
-                overlay = draw_objects(regions, objects)
-            notes = [
-                f"{regions.n_measured} superpixels",
-                *([f"{len(focus)} in focus"] if focus else []),
-                *names,
-            ]
-            result = show(overlay, objects.shape, clicks, folder=folder)
+            shape = regions.labels.shape
+            objects = cut_out(
+                marked, shape, lambda view: regions if view[2:] == shape else segment_once(*wanted, view)[0]
+            )
+            merged = regions.at(n_spixels) if n_spixels < count else regions
+            result, file = present(merged, objects, marked, style, kind, folder=folder)
+            line += f" --levels {n_spixels} {count}" if n_spixels < count else f" --nspix {count}"
+            line += f" --overlay {style[0]} --out overlay.png --save_labels labels.h5"
+            if marked.names and kind in OBJECTS:
+                line = f"# with {Path(first).name} and {file.name} in a folder named photos\n{TRAINING}"
+            notes = [f"{merged.n_measured} superpixels", *([f"{len(focus)} in focus"] if focus else [])]
             app.upload_file_set.add(str(result))  # of files that Gradio deletes in time
             yield {
                 picture: result,
-                text: ", ".join(notes),
+                text: ", ".join([*notes, *marked.names]),
                 download: gr.DownloadButton(f"Download {file.name}", value=file, interactive=True),
                 command: line,
             }
@@ -281,25 +305,20 @@ def build_app(args: Namespace, folder: Path) -> Any:
     with gr.Blocks(title="Superpixels", delete_cache=(600, 3600)) as app:
         uploads, settings, drawing, results, clicking = lay_out(gr, list(weights), n_trained_iter[0])
         picture, text, level, download, command = results
-        action, name, undo = clicking
+        action, name, undo, zoom_out = clicking
         shown = gr.State(time_to_live=3600)  # the settings of the superpixels on the page
-        marks = gr.State((None, []), time_to_live=3600)
-        clicks = [each.select for each in (uploads[0], picture)]
-        options = {"preprocess": False, "show_progress": "hidden"}
-        gr.on(
-            clicks,
-            mark,
-            [uploads[0], marks, action, name, drawing[-1]],
-            [marks, name, drawing[-1]],
-            **options,
-        )
+        marks = gr.State(Marks(), time_to_live=3600)
+        clicks, kinds = [each.select for each in (uploads[0], picture)], drawing[-1]
+        quiet = {"preprocess": False, "show_progress": "hidden"}
+        gr.on(clicks, mark, [uploads[0], marks, action, name, kinds], [marks, name, kinds], **quiet)
         changes = [each.change for each in [*uploads, *settings, marks]]
         changes += [each.input for each in [level, *drawing]]
         inputs = {shown, marks, level, *uploads, *settings, *drawing}
         # Gradio would open images itself, and show no reason if that fails.
         options = {"preprocess": False, "trigger_mode": "always_last"}
         gr.on([app.load, *changes], update, inputs, [shown, *results], **options)
-        undo.click(take_back, marks, marks, show_progress="hidden")
+        undo.click(lambda marks: marks._replace(clicks=marks.clicks[:-1]), marks, marks, **quiet)
+        zoom_out.click(lambda marks: marks._replace(zoom=None), marks, marks, **quiet)
     return app
 
 

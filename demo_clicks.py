@@ -3,7 +3,7 @@
 import json
 import re
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -12,9 +12,41 @@ if TYPE_CHECKING:
     import numpy as np
 
 OBJECTS = {"Objects: mask": ".png", "Objects: labelme": ".json", "Objects: COCO": ".json"}  # files, suffixes
-CUT_OUT, NOT_THIS, FOCUS = CLICKS = ["This object", "Not this", "More superpixels here"]
+CUT_OUT, NOT_THIS, ZOOM, FOCUS = CLICKS = ["This object", "Not this", "Zoom in", "More superpixels here"]
 CLICK_COLORS = {CUT_OUT: "lime", NOT_THIS: "red", FOCUS: None}
 RESULT_SIDE = 860  # pixels; smaller pictures are enlarged to be shown
+ZOOM_FACTOR, LEAST_SIDE = 4, 128  # pixels; superpixels of smaller views would be too narrow for contours
+
+
+class View(NamedTuple):
+    """Part of a photo that is shown, in pixels."""
+
+    top: int
+    left: int
+    height: int
+    width: int
+
+    @property
+    def pixels(self) -> tuple[slice, slice]:
+        return slice(self.top, self.top + self.height), slice(self.left, self.left + self.width)
+
+    @property
+    def scale(self) -> tuple[int, int]:
+        """How many times the view is enlarged to be shown, and reduced if it is large."""
+        side = max(self.height, self.width)
+        return -(-RESULT_SIDE // side), max(1, side // (2 * RESULT_SIDE))
+
+    def has(self, x: int, y: int) -> bool:
+        return 0 <= y - self.top < self.height and 0 <= x - self.left < self.width
+
+    def zoom_in(self, x: int, y: int) -> "View":
+        """Return a part of the view around a point."""
+        height, width = (
+            min(side, max(LEAST_SIDE, side // ZOOM_FACTOR)) for side in (self.height, self.width)
+        )
+        top = min(max(y - height // 2, self.top), self.top + self.height - height)
+        left = min(max(x - width // 2, self.left), self.left + self.width - width)
+        return View(top, left, height, width)
 
 
 class Click(NamedTuple):
@@ -24,24 +56,48 @@ class Click(NamedTuple):
     y: int
     kind: str  # of `CLICKS`
     name: str  # of the object
+    view: View  # in which it was made
 
 
-def cut_out(regions: Any, clicks: Sequence[Click]) -> "tuple[np.ndarray, list[str]]":
-    """Return a map (H, W) of the objects at some clicks, -1 where there is none, and their names."""
+class Marks(NamedTuple):
+    """What a visitor did with a photo."""
+
+    file: str | None = None
+    clicks: tuple[Click, ...] = ()
+    zoom: View | None = None  # None shows the whole photo
+
+    def of(self, file: str | None) -> "Marks":
+        """Return the marks on a photo; another photo than the last has none."""
+        return self if file == self.file else Marks(file)
+
+    @property
+    def names(self) -> list[str]:
+        """Names of the objects, by their first click."""
+        return list(dict.fromkeys(click.name for click in self.clicks if click.kind == CUT_OUT))
+
+
+def cut_out(marks: Marks, shape: Sequence[int], segment: Callable[[View], Any]) -> "np.ndarray":
+    """Return a map (H, W) of the objects, numbered as their names; -1 where there is none.
+
+    `segment` returns the superpixels of a view. An object is cut out in the widest view in which it was
+    clicked, so that a small one has fine regions, and a large one stays whole when a detail is corrected.
+    """
     import numpy as np  # takes time to load
 
-    names = list(dict.fromkeys(click.name for click in clicks if click.kind == CUT_OUT))
-    objects = np.full(regions.labels.shape, -1, np.int32)
-    for number, name in enumerate(names):
-        inside: list[tuple[int, int]] = []
-        outside: list[tuple[int, int]] = []
-        for click in clicks:
-            if click.kind == CUT_OUT:  # what is in one object is in no other
-                (inside if click.name == name else outside).append((click.y, click.x))
-            elif click.kind == NOT_THIS and click.name == name:
-                outside.append((click.y, click.x))
-        objects[regions.select(inside, outside)] = number
-    return objects, names
+    objects = np.full(shape, -1, np.int32)
+    for number, name in enumerate(marks.names):
+        inside = [click for click in marks.clicks if click.kind == CUT_OUT and click.name == name]
+        outside = [click for click in marks.clicks if click.kind == NOT_THIS and click.name == name]
+        outside += [click for click in marks.clicks if click.kind == CUT_OUT and click.name != name]
+        while inside:
+            view = max((click.view for click in inside), key=lambda view: view.height * view.width)
+            points = (
+                [(click.y - view.top, click.x - view.left) for click in side if view.has(click.x, click.y)]
+                for side in (inside, outside)
+            )
+            objects[view.pixels][segment(view).select(*points)] = number
+            inside = [click for click in inside if not view.has(click.x, click.y)]
+    return objects
 
 
 def write_objects(
@@ -76,40 +132,35 @@ def write_objects(
     return file
 
 
-def scale(shape: Sequence[int]) -> tuple[int, int]:
-    """Return how many times a picture is enlarged to be shown as the result, and reduced if it is large."""
-    return -(-RESULT_SIDE // max(shape)), max(1, max(shape) // (2 * RESULT_SIDE))
-
-
-def draw_objects(regions: Any, objects: "np.ndarray") -> Any:
-    """Return the photo as it is shown, a PIL image, with everything beside the objects dark."""
+def draw_objects(image_rgb: "np.ndarray", objects: "np.ndarray", view: View) -> Any:
+    """Return a view of a photo, a PIL image; if it has objects, everything beside them is dark."""
     import numpy as np  # takes time to load
     from PIL import Image
 
     from lib.outputs.drawing import draw_boundaries
 
-    _, step = scale(objects.shape)
-    image_rgb, objects = regions.image_rgb[::step, ::step], objects[::step, ::step]
-    image_rgb = np.where(objects[..., None] < 0, image_rgb // 3, image_rgb)
-    return Image.fromarray(draw_boundaries(image_rgb, objects, width=2))
+    _, step = view.scale
+    image_rgb, objects = (each[view.pixels][::step, ::step] for each in (image_rgb, objects))
+    if objects.max() >= 0:
+        image_rgb = np.where(objects[..., None] < 0, image_rgb // 2, image_rgb)
+    return Image.fromarray(draw_boundaries(image_rgb, objects, width=1 if view.scale[0] > 1 else 2))
 
 
-def show(picture: Any, shape: Sequence[int], clicks: Sequence[Click], *, folder: Path) -> Path:
-    """Write a picture of a photo of some shape as it is shown, with a mark at each click."""
+def show(picture: Any, view: View, clicks: Sequence[Click], *, folder: Path) -> Path:
+    """Write a picture of a view as it is shown, with a mark at each click."""
     from PIL import Image, ImageDraw
 
-    factor, step = scale(shape)
-    size = factor * shape[1] // step, factor * shape[0] // step
+    factor, step = view.scale
+    size = max(1, factor * view.width // step), max(1, factor * view.height // step)
     shown = picture.resize(size, Image.Resampling.NEAREST if factor > 1 else Image.Resampling.BOX)
     line = max(size) // 300
     for click in clicks:
-        x, y, fill = factor * click.x // step, factor * click.y // step, CLICK_COLORS[click.kind]
-        for radius, color in (
-            ((5 * line, "black"), (4 * line, "white")) if fill is None else ((3 * line, "black"),)
-        ):
-            ImageDraw.Draw(shown).ellipse(
-                (x - radius, y - radius, x + radius, y + radius), fill, color, width=line
-            )
+        x, y = factor * (click.x - view.left) // step, factor * (click.y - view.top) // step
+        fill = CLICK_COLORS[click.kind]
+        rings = [(5 * line, "black"), (4 * line, "white")] if fill is None else [(3 * line, "black")]
+        for radius, color in rings:
+            box = x - radius, y - radius, x + radius, y + radius
+            ImageDraw.Draw(shown).ellipse(box, fill, color, width=line)
     file = Path(tempfile.mkdtemp(dir=folder)) / "shown.png"
     shown.save(file, compress_level=1)
     return file

@@ -218,6 +218,40 @@ def test_browser(page, tmp_path):
     expect(button).to_be_disabled()
 
 
+def test_a_small_object_on_a_phone(page, tmp_path):
+    """It is cut out in a zoomed view, keeps its place in the whole photo, and trains a model."""
+    from playwright.sync_api import expect
+
+    row, col = np.indices((360, 540))
+    is_disc = np.hypot(row - 250, col - 400) < 7
+    image_rgb = np.array([(90, 110, 90), (135, 120, 70)], np.uint8)[1 * is_disc]
+    Image.fromarray(image_rgb).save(tmp_path / "a.bmp")
+    page.set_viewport_size({"width": 390, "height": 844})
+    page.goto(ADDRESS)
+    result, command = page.get_by_label("Result"), page.locator("textarea").last
+    expect(result).to_have_value("200 superpixels")
+    page.locator("input[type=file]").first.set_input_files(tmp_path / "a.bmp")
+    expect(command).to_have_value(re.compile("a.bmp"))
+    picture = page.locator(".image-frame img").nth(1)
+    for action, x, y in (("Zoom in", 400 / 540, 250 / 360), ("This object", 0.5, 0.5)):
+        page.get_by_label(action, exact=True).click()
+        size = picture.bounding_box()
+        picture.click(position={"x": x * size["width"], "y": y * size["height"]})
+        expect(picture).to_have_js_property("naturalWidth", 7 * 135)  # a quarter of the width, enlarged
+    expect(result).to_have_value("200 superpixels, object")
+    page.get_by_role("button", name="Show the whole photo").click()
+    expect(picture).to_have_js_property("naturalWidth", 2 * 540)
+    with page.expect_download() as started:
+        page.get_by_role("button", name="Download a.png").click()
+    started.value.save_as(tmp_path / "photos/a.png")
+    mask = np.asarray(Image.open(tmp_path / "photos/a.png")) == 1
+    assert np.sum(mask & is_disc) > 0.9 * np.sum(mask | is_disc)
+    shutil.move(tmp_path / "a.bmp", tmp_path / "photos")
+    training = command.input_value().replace("python ", f"{sys.executable} {cli.REPO_ROOT}/")
+    subprocess.run(f"{training} --train_iter 1", shell=True, cwd=tmp_path, check=True)
+    assert Segmenter.from_checkpoint(tmp_path / "log_photos/last_model.pth")(image_rgb, 9).n_measured == 9
+
+
 def test_objects_become_labels(page, tmp_path):
     """Two discs are cut out and named; a file that is downloaded beside the photo labels it."""
     from playwright.sync_api import expect
