@@ -118,8 +118,8 @@ def hold_out(
     out `before`, in a run that continues, are so again, while any is left; others may have been trained on.
     """
     if len(dataset) < 2:
-        folder = dataset.image_files[0].parent
-        raise InputError(f"{folder} holds a single image; at least 2 are needed, one for validation")
+        logger.warning("a single image both trains and validates; its score says nothing about other images")
+        return dataset, dataset
     held_out = [idx for idx, name in enumerate(dataset.image_names) if name in before]
     if before and not held_out:
         text = "none of the earlier validation images is left; the run may have trained on the new ones"

@@ -86,5 +86,5 @@ def describe_gain(gain: Gain, over: str = START, unit: str = "images") -> str:
 def describe_power(n_samples: int, unit: str = "images") -> str:
     """Return in words, before training, which gain so many held-out images can tell from chance."""
     if n_samples < 2:
-        return "one held-out image cannot tell a gain from chance; `hold_out` auto holds out more"
+        return "one image cannot tell a gain from chance; of 4 images or more, `hold_out` auto holds out more"
     return f"{n_samples} held-out {unit} can tell a gain of some {find_least_gain(n_samples):.3f} from chance"

@@ -260,3 +260,11 @@ def test_images_of_own_datasets_are_checked(changes, message):
     image = SegmentedImage("room", np.zeros((4, 5, 3), np.uint8), [np.zeros((4, 5), int)])
     with pytest.raises(InputError, match=message):
         check_image(image._replace(**changes))
+
+
+def test_a_single_image_trains_and_validates(tmp_path, caplog):
+    image_rgb, labels = make_quadrants()
+    Image.fromarray(image_rgb).save(tmp_path / "a.jpg")
+    Image.fromarray(labels.astype(np.uint8)).save(tmp_path / "a.png")
+    assert [len(part) for part in hold_out(FolderDataset(tmp_path), "auto")] == [1, 1]
+    assert "a single image both trains and validates" in caplog.text
