@@ -41,6 +41,7 @@ _MOST_ADDED, _MOST_REMOVED = 25.0, 10.0
 _N_COARSE, _SHARE_POWER, _SAFE_SHARE = 4.5, 4, 0.08
 # A speck is smaller than a region: few pixels in a disc around it have its colour, within 70 of 255.
 _SPECK_RADIUS, _SPECK_SHARE, _SPECK_COLOR = 0.33, 0.15, 70.0
+_LEAST_OBJECT = 64  # pixels; a first click on a smaller speck, such as a nostril, means what is around it
 
 
 class _Click(NamedTuple):
@@ -104,10 +105,11 @@ class _Selection:
         self.clicks.append(click)
         self.visits.append(self.laplacian.solve(np.eye(1, len(self.sizes), click.region)[0]))
         is_open = self.is_object != click.is_inside
-        if not is_open[click.region] or self._look_around(click)[1].mean() < _SPECK_SHARE:
+        area, (_, is_alike) = self.sizes[self.is_object].sum(), self._look_around(click)
+        is_speck = is_alike.mean() < _SPECK_SHARE and (area or is_alike.sum() >= _LEAST_OBJECT)
+        if is_speck or not is_open[click.region]:
             return
         self.n_changes += 1
-        area = self.sizes[self.is_object].sum()
         rows, cols = self.run_middles
         across = (np.abs(cols - click.point[1]) - self.run_lengths / 2).clip(0)
         squares = (rows - click.point[0]) ** 2 + across**2  # of the distances from the click to the runs

@@ -73,6 +73,13 @@ def test_a_stripe_is_no_object_of_its_own(segmenter):
     assert iou(segmenter(image_rgb, 60).select([(180, 180)]), is_disc) > 0.9
 
 
+def test_a_first_click_on_a_highlight_means_the_object(segmenter):
+    image_rgb = IMAGE.repeat(3, axis=0).repeat(3, axis=1)
+    is_disc = (image_rgb == RED).all(axis=2)
+    image_rgb[179:182, 179:182] = 255
+    assert iou(segmenter(image_rgb, 60).select([(180, 180)]), is_disc) > 0.9
+
+
 @pytest.mark.parametrize("offset", [1, 2, 4])
 def test_a_click_at_the_border_changes_little(segmenter, offset):
     regions = segmenter(IMAGE, 60)
