@@ -55,8 +55,8 @@ def make_clicks() -> None:
     """Make `clicks.jpg`: objects that one to three clicks cut out, each with a dot."""
     segmenter, pictures = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), []
     photos = (  # without copyright
-        (astronaut, [(130, 215), (330, 230), (330, 335)]),
-        (coffee, [(150, 300), (250, 200)]),
+        (astronaut, [(342, 135), (83, 232), (233, 248)]),
+        (coffee, [(320, 190), (210, 340), (110, 360)]),
         (rocket, [(200, 320)]),
     )
     for read, points in photos:
