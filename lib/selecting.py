@@ -57,6 +57,8 @@ def select_object(
     queues: list[list[_Click]] = [[], []]
     height, width = graph.leaves.shape
     for queue, points, is_inside in zip(queues, (inside, outside), (True, False), strict=True):
+        if np.size(points) and np.shape(points)[-1:] != (2,):
+            raise InputError(f"points must be pairs (row, column), got the shape {np.shape(points)}")
         for row, col in np.array(points, int).reshape(-1, 2).tolist():
             if not (0 <= row < height and 0 <= col < width) or graph.leaves[row, col] == OUTSIDE:
                 size = size_text(graph.leaves.shape)

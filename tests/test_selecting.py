@@ -138,6 +138,8 @@ def test_a_mask_and_its_errors(segmenter):
     for point in ((60, 140), (60, 200), (-1, 60)):
         with pytest.raises(InputError, match=r"lies outside the image, 200x120, or its mask"):
             regions.select([point])
+    with pytest.raises(InputError, match=r"pairs \(row, column\), got the shape \(2, 3\)"):
+        regions.select([(60, 60, 1), (5, 5, 0)])
     with pytest.raises(InputError, match="merged regions"):
         segmenter(IMAGE, 60, connected=False).select([(60, 60)])
 
