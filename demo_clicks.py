@@ -84,7 +84,7 @@ def cut_out(marks: Marks, shape: Sequence[int], segment: Callable[[View], Any]) 
     """
     import numpy as np  # takes time to load
 
-    objects = np.full(shape, -1, np.int32)
+    masks = []
     for number, name in enumerate(marks.names):
         inside = [click for click in marks.clicks if click.kind == CUT_OUT and click.name == name]
         outside = [click for click in marks.clicks if click.kind == NOT_THIS and click.name == name]
@@ -95,8 +95,11 @@ def cut_out(marks: Marks, shape: Sequence[int], segment: Callable[[View], Any]) 
                 [(click.y - view.top, click.x - view.left) for click in side if view.has(click.x, click.y)]
                 for side in (inside, outside)
             )
-            objects[view.pixels][segment(view).select(*points)] = number
+            masks.append((segment(view).select(*points), view, number))
             inside = [click for click in inside if not view.has(click.x, click.y)]
+    objects = np.full(shape, -1, np.int32)
+    for mask, view, number in sorted(masks, key=lambda each: -np.count_nonzero(each[0])):  # small ones on top
+        objects[view.pixels][mask] = number
     return objects
 
 
