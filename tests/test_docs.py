@@ -20,10 +20,10 @@ PAGES = [REPO_ROOT / "README.md", *REPO_ROOT.glob("docs/*.md"), *REPO_ROOT.glob(
 TEXTS = {page.relative_to(REPO_ROOT).as_posix(): page.read_text() for page in sorted(PAGES)}
 SCRIPTS = sorted(path.stem for path in REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
 
-# Options of other programs: pip, torchrun, pytest, docker, srun, benchmarks/on_gpu.sh, and argparse itself.
+# Options of other programs: pip, torchrun, pytest, docker, srun, the benchmarks, and argparse itself.
 FOREIGN_OPTIONS = {
     *("--nproc_per_node", "--nnodes", "--node_rank", "--master_addr", "--master_port", "--fuzz"),
-    *("--shutdown_timeout", "--shm-size", "--index-url", "--signal", "--train", "--help"),
+    *("--shutdown_timeout", "--shm-size", "--index-url", "--signal", "--train", "--size", "--help"),
 }
 
 # Blocks of commands with the output that follows, if any. A first line such as `# 3 hours` marks a long one.
