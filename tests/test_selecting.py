@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings, strategies as st
 from PIL import Image
-from skimage.data import astronaut
+from skimage.data import astronaut, chelsea, horse
 
+from benchmarks.benchmark_clicks import click_and_score
 from lib.inference.tracking import Tracker
 from lib.runtime.errors import InputError
 from ssn_superpixels import Segmenter, shipped_weights
@@ -92,6 +93,32 @@ def test_not_this_takes_a_part_away(segmenter):
     regions = segmenter(np.where(is_cap[..., None], np.uint8((200, 75, 50)), IMAGE), 60)
     assert iou(regions.select([(60, 50)]), IS_RED) > 0.9
     assert iou(regions.select([(60, 50)], [(60, 81)]), IS_RED & ~is_cap) > 0.9
+
+
+def test_a_click_at_the_rim_of_a_part_changes_less_than_one_in_its_middle(segmenter):
+    is_cap = IS_RED & (COL > 68)
+    regions = segmenter(np.where(is_cap[..., None], np.uint8((220, 120, 40)), IMAGE), 200)
+    added = [regions.select([(60, 50), point])[IS_BLUE].mean() for point in ((50, 150), (50, 172))]
+    kept = [regions.select([(60, 50)], [point])[is_cap].mean() for point in ((60, 81), (60, 73))]
+    assert added[0] > 0.95 > 0.5 > added[1]
+    assert kept[0] < 0.05 < 0.5 < kept[1]
+
+
+def test_a_late_click_changes_little(segmenter):
+    dots = [(row, col) for row in (20, 60, 100) for col in (20, 55, 90)]
+    is_dot = np.any([np.hypot(ROW - row, COL - col) < 12 for row, col in dots], axis=0)
+    regions = segmenter(np.array([GREEN, RED], np.uint8)[1 * (is_dot | IS_BLUE)], 200)
+    assert regions.select([dots[0], (50, 150)])[IS_BLUE].mean() > 0.95
+    assert 0 < regions.select([*dots, (50, 150)])[IS_BLUE].mean() < 0.25
+
+
+def test_three_clicks_cut_out_a_textured_horse(segmenter):
+    is_horse = ~horse()
+    coat = np.array(Image.fromarray(chelsea()).resize(is_horse.shape[::-1]))
+    regions = segmenter(np.where(is_horse[..., None], coat, astronaut()[:328, -400:]), 200)
+    _, ious, _ = click_and_score(regions, is_horse)
+    assert ious[0] > 0.75
+    assert ious[2] > 0.9
 
 
 def test_neighbours_of_one_colour_are_parted(segmenter):
