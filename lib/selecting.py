@@ -22,7 +22,7 @@ from lib.connectivity import OUTSIDE
 from lib.merging import LEAST_CONTOUR, RegionGraph
 from lib.runtime.errors import InputError, size_text
 
-# All numbers were chosen together, by simulated clicks on the frames of 25 DAVIS videos.
+# All numbers were chosen by simulated clicks on the frames of 25 DAVIS videos.
 _UNITS_PER_SIDE = 25  # of a square with the area of the image; lengths are in this unit, for any size
 _WALK_WEIGHT, _NEAR_WEIGHT, _COLOR_WEIGHT, _VOTE_WEIGHT = 1.55, 1.15, 1.2, 2.7  # of the four terms
 _LEAST_SHARE, _LEAST_VOTES = 8e-4, 0.07  # lower values let walks and colours, or votes, be more certain
@@ -105,10 +105,12 @@ class _Selection:
     def add(self, click: _Click) -> None:
         """Bring the regions that a click means to its side, the most certain ones first."""
         self.clicks.append(click)
-        self.visits.append(self.laplacian.solve(np.eye(1, len(self.sizes), click.region)[0]))
-        is_open = self.is_object != click.is_inside
-        area, (_, is_alike) = self.sizes[self.is_object].sum(), self._look_around(click)
-        is_speck = is_alike.mean() < _SPECK_SHARE and (area or is_alike.sum() >= _LEAST_OBJECT)
+        is_clicked = np.arange(len(self.sizes)) == click.region
+        self.visits.append(self.laplacian.solve(is_clicked.astype(float)))
+        is_open = self.is_object != click.is_inside  # regions that the click may change
+        area = self.sizes[self.is_object].sum()
+        _, is_alike = self._look_around(click)
+        is_speck = is_alike.mean() < _SPECK_SHARE and (area > 0 or is_alike.sum() >= _LEAST_OBJECT)
         if is_speck or not is_open[click.region]:
             return
         self.n_changes += 1
@@ -130,9 +132,10 @@ class _Selection:
         self.is_object[meant] = click.is_inside
 
     def _estimate_odds(self, click: _Click, depth: float, is_open: np.ndarray) -> np.ndarray:
-        """Return the log odds that the last click means each of the open regions; -inf for the others."""
+        """Return the log odds that the last click means each open region, else -inf; `depth` is in units."""
         _, regions, sides = zip(*self.clicks, strict=True)
-        visits = np.transpose(self.visits)
+        # Clicks change few rows of the Laplacian, so that its factors serve for all (Woodbury's identity).
+        visits = np.transpose(self.visits)  # (n_regions, n_clicks)
         inward = visits @ np.linalg.solve(visits[list(regions)] + np.eye(len(sides)) / _CLICK_ENDS, sides)
         walks = inward if click.is_inside else 1 - inward  # share that ends on the side of the click
         nearness = _REACH * depth / (1 + np.hypot(*(self.positions - click.point).T) / self.unit)
