@@ -69,3 +69,15 @@ def test_upsampling_keeps_labels_beyond_16_bits():
     labels = np.int32(ROWS[:20, :30] // 7 * 5 + (ROWS + COLS)[:20, :30] // 11)
     doubling = Doubling(picture, picture.downsample(2), 2)
     np.testing.assert_array_equal(doubling.upsample(labels + 2**15) - 2**15, doubling.upsample(labels))
+
+
+@pytest.mark.parametrize(("reduce", "n_expected"), [(4, 0), (2, 1)])
+def test_the_coarse_stages_of_the_detector_are_skipped(reduce, n_expected):
+    segmenter, calls = Segmenter.from_checkpoint(reduce=reduce), []
+    segmenter.model.contours.stages[2].register_forward_hook(lambda *_: calls.append(1))
+    square = np.zeros((300, 300, 3), np.uint8)
+    square[100:200, 100:200] = 200
+    maps = segmenter.encode(segmenter.prepare(square), 100)
+    row = maps.contours[150 // reduce]
+    assert len(calls) == n_expected
+    assert row[100 // reduce - 1 : 100 // reduce + 1].max() > 5 * row[150 // reduce]

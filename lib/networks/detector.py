@@ -86,8 +86,11 @@ class ContourNetwork(nn.Module):
         """
         return self._decode(self._encode(image_rgb), aligned=aligned)
 
-    def detect(self, image_rgb: Tensor, scale: float) -> Detection:
-        """Run the detector on images (B, 3, H, W), uint8 or in [0, 1], that are resized by `scale`."""
+    def detect(self, image_rgb: Tensor, scale: float, n_stages: int | None = None) -> Detection:
+        """Run the detector on images (B, 3, H, W), uint8 or in [0, 1], that are resized by `scale`.
+
+        With `n_stages`, only that many of the finest stages run. The coarser ones only add context.
+        """
         image = image_rgb.to(self.rgb_mean.dtype) / (255 if image_rgb.dtype == torch.uint8 else 1)
         height, width = image.shape[2:]
         if not torch.compiler.is_compiling():  # An exported graph cannot depend on the size of the image.
@@ -95,14 +98,14 @@ class ContourNetwork(nn.Module):
         if scale != 1:
             size = _scale_length(height, scale), _scale_length(width, scale)
             image = F.interpolate(image, size=size, mode="bilinear", antialias=True, align_corners=False)
-        pyramid = self._encode(image.contiguous(memory_format=torch.channels_last))
+        pyramid = self._encode(image.contiguous(memory_format=torch.channels_last), n_stages)
         logits = self._decode(pyramid, aligned=scale == 1)
         logits = upsample_cropped(logits, image) if scale == 1 else resize_like(logits, image_rgb, None)
         return Detection(logits.sigmoid().float(), pyramid[1:], image)
 
-    def _encode(self, image_rgb: Tensor) -> list[Tensor]:
-        """Return the features of the ResNet at strides of 2, 4, 8 and 16."""
-        stem, *stages = self.stages
+    def _encode(self, image_rgb: Tensor, n_stages: int | None = None) -> list[Tensor]:
+        """Return the features of the ResNet at strides of 2, 4, 8 and 16, or the first `n_stages` of them."""
+        stem, *stages = list(self.stages)[:n_stages]
         pyramid = [stem((image_rgb - self.rgb_mean) / self.rgb_std)]
         x = F.max_pool2d(pyramid[0], 3, stride=2, padding=1)
         for stage in stages:
@@ -113,7 +116,7 @@ class ContourNetwork(nn.Module):
     def _decode(self, pyramid: list[Tensor], *, aligned: bool) -> Tensor:
         """Return the boundary logits at a stride of 2."""
         merged: Tensor | None = None
-        for lateral, smooth, stage in reversed(list(zip(self.lateral, self.smooth, pyramid, strict=True))):
+        for lateral, smooth, stage in reversed(list(zip(self.lateral, self.smooth, pyramid, strict=False))):
             x = lateral(stage)
             if merged is not None:
                 x = x + (upsample_cropped(merged, x) if aligned else resize_like(merged, x, None))
