@@ -21,6 +21,21 @@ _MIN_RELIABILITY = 0.1  # A lower weight is set to 0, so that parallax alone giv
 # object is recognized by moving at more than 4 times that speed.
 _OUTSTANDING = math.asinh(4)
 _N_FITS, _FIT_STEP = 24, 6  # the camera's motion is refitted this often, to every sixth row and column
+_MIN_ERROR = 1e-3  # cells per frame; bounds the weights of the fit
+
+
+class CameraFit(NamedTuple):
+    """Settings that keep the fit of the camera's motion from following a large object.
+
+    The defaults separate the objects of the DAVIS training videos best from their background.
+    """
+
+    border_weight: float = 20.0  # additional weight at the border of the image, which is mostly background
+    curvature_penalty: float = 0.03  # on the norm of the quadratic terms, relative to the mean error
+    n_l1_fits: int = 5  # These fits approximate the L1 norm. In later ones, far outliers lose all influence.
+
+
+DEFAULT_FIT = CameraFit()
 
 
 class Motion(NamedTuple):
@@ -55,7 +70,7 @@ class Motion(NamedTuple):
         return np.concatenate([self.vectors, self.speeds], axis=2)
 
 
-def describe_flow(flow: np.ndarray) -> Motion:
+def describe_flow(flow: np.ndarray, fit: CameraFit = DEFAULT_FIT) -> Motion:
     """Describe forward and backward flow, (H, W, 4) float32, by the motion relative to the background.
 
     A direction without any motion, as in the first and the last frame, is replaced by the negative of the
@@ -68,7 +83,7 @@ def describe_flow(flow: np.ndarray) -> Motion:
         forward[:] = -backward
     elif not (np.abs(backward) > 0).any():
         backward[:] = -forward
-    vectors = remove_camera_motion(fill_holes(coarse))
+    vectors = remove_camera_motion(fill_holes(coarse), fit)
     speeds = np.hypot(vectors[..., ::2], vectors[..., 1::2])
     slower = np.minimum(speeds[..., 0], speeds[..., 1])  # Occlusions spoil one direction at a time.
     median, fastest = np.percentile(slower, (50, 98)).tolist()
@@ -83,20 +98,28 @@ def describe_flow(flow: np.ndarray) -> Motion:
     return Motion(vectors, lengths, factor, reliability, is_still)
 
 
-def remove_camera_motion(flow: np.ndarray) -> np.ndarray:
-    """Subtract the dominant motion from finite flow (h, w, C).
+def remove_camera_motion(flow: np.ndarray, fit: CameraFit = DEFAULT_FIT) -> np.ndarray:
+    """Subtract the motion of the background from finite flow (h, w, C).
 
     The motion of a plane under a moving camera is quadratic in the position. It is fitted by iteratively
-    reweighted least squares, which approximates the L1 norm, so that moving objects count as outliers.
+    reweighted least squares, so that moving objects count as outliers.
     """
     y, x = np.meshgrid(*(np.linspace(-0.5, 0.5, n, dtype=np.float32) for n in flow.shape[:2]), indexing="ij")
     basis = np.stack([np.ones_like(x), x, y, x * x, x * y, y * y], axis=-1)
     points, vectors = (
         each[::_FIT_STEP, ::_FIT_STEP].reshape(-1, each.shape[2]).astype(np.float64) for each in (basis, flow)
     )
-    weights = np.ones((len(points), 1))
-    for _ in range(_N_FITS):
-        coefficients = np.linalg.lstsq(points * weights, vectors * weights, rcond=None)[0]
+    from_center = 2 * np.abs(points[:, 1:3]).max(axis=1, keepdims=True)  # 1 at the border
+    prior = 1 + fit.border_weight * from_center**4
+    weights = prior = prior / prior.sum()
+    penalties = np.zeros(6)
+    for fit_idx in range(_N_FITS):
+        normal_matrix = points.T @ (weights * points) + np.diag(penalties)
+        coefficients = np.linalg.lstsq(normal_matrix, points.T @ (weights * vectors), rcond=None)[0]
         errors = np.linalg.norm(vectors - points @ coefficients, axis=1, keepdims=True)
-        weights = 1 / np.sqrt(errors + 0.1 * np.median(errors) + 1e-3)
+        typical = np.median(errors)
+        weights = prior / (errors + 0.1 * typical + _MIN_ERROR)
+        if fit_idx >= fit.n_l1_fits:
+            weights *= (typical + _MIN_ERROR) / (errors + typical + _MIN_ERROR)
+        penalties[3:] = fit.curvature_penalty / (np.linalg.norm(coefficients[3:]) + _MIN_ERROR)
     return flow - basis @ coefficients.astype(np.float32)

@@ -21,7 +21,7 @@ from lib.encoding.descriptors import N_FLOW_DESCRIPTORS
 from lib.encoding.guidance import choose_cell_size
 from lib.encoding.motion import describe_flow
 from lib.encoding.steps import describe_steps
-from lib.legacy.encoder import contour_network_input, describe_motion
+from lib.legacy.encoder import TRAINED_FIT, contour_network_input, describe_motion
 from lib.legacy.ranks import describe_ranks
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.resampling import average_blocks, fit_extra, middle_of_blocks, upsample_cells
@@ -70,7 +70,7 @@ class DescribedCrops(TrainingCrops):
         image = super().draw_image(sample_idx)
         picture = _to_picture(image, is_flow=self.is_flow)
         if picture.flow is not None:
-            channels = describe_motion(describe_flow(picture.flow), picture.shape).channels
+            channels = describe_motion(describe_flow(picture.flow, TRAINED_FIT), picture.shape).channels
             return image._replace(extra=channels, n_vector_channels=channels.shape[2])
         assert picture.extra is not None
         cell_size = choose_cell_size(picture.shape, is_halved=False)
@@ -141,7 +141,7 @@ class ExtraContourCrops(TrainingCrops):
         factor *= self.settings.downsampling if is_halved else 1
         picture = picture.downsample(factor)
         if picture.flow is not None:
-            descriptors = describe_motion(describe_flow(picture.flow), picture.shape)
+            descriptors = describe_motion(describe_flow(picture.flow, TRAINED_FIT), picture.shape)
         else:
             assert picture.extra is not None
             descriptors = describe_ranks(picture.extra, choose_cell_size(picture.shape, is_halved=is_halved))

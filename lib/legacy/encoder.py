@@ -4,6 +4,7 @@ Gates scale the outputs of both networks: the reliability of the descriptors, an
 of the boundary network. Stored checkpoints depend on them.
 """
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from torch import Tensor
 from lib.encoding.descriptors import Cues
 from lib.encoding.encoder import Encoder, PixelMaps, append_features
 from lib.encoding.guidance import choose_cell_size, describe_channels
-from lib.encoding.motion import Motion, describe_flow
+from lib.encoding.motion import CameraFit, Motion, describe_flow
 from lib.encoding.tiling import compute_in_tiles
 from lib.legacy.ranks import NetworkInput, describe_ranks
 from lib.preprocessing.image import Picture, as_batch
@@ -25,6 +26,9 @@ from lib.runtime.errors import InputError
 # On parallax and on camouflaged objects, the boundary network of a flow model is not confident. This power of
 # its confidence, relative to `PipelineSettings.full_confidence`, then all but removes what it has learned.
 _CONFIDENCE_POWER = 8
+
+# These composites were trained on flow from which a plain L1 fit had removed the camera's motion.
+TRAINED_FIT = CameraFit(border_weight=0.0, curvature_penalty=0.0, n_l1_fits=sys.maxsize)
 
 
 class GatedEncoder(Encoder):
@@ -81,7 +85,7 @@ class GatedEncoder(Encoder):
     def _describe_own(self, small: Picture, factor: int) -> tuple[NetworkInput, Motion | None]:
         """Describe the channels that the model was trained on. Flow also has a `Motion`."""
         if reads_flow(self.model, self.scales) and small.flow is not None:
-            motion = describe_flow(small.flow)
+            motion = describe_flow(small.flow, TRAINED_FIT)
             return describe_motion(motion, small.shape), motion
         assert small.extra is not None
         is_halved = factor > 1 and self.model.pipeline.downsampling > 1

@@ -46,6 +46,8 @@ _MOVED, _CAMOUFLAGED, _WITHOUT_OBJECTS = 0.3, 0.1, 0.1
 _STILL_PIXELS = 280_000  # Still images are resized to about this area, but enlarged by at most 1.5.
 
 _MIN_ZOOM, _MAX_ZOOM = 0.55, 1.3  # Half of the images are resized, which prepares for any `reduce`.
+_MAX_FLOW_ZOOM = 1.7  # Training videos have few close-ups.
+_RECOLORED = 0.6  # probability for a real frame; a few videos show only a few colors of objects
 _ON_BOUNDARY = 0.75  # probability that a crop is placed on a boundary, because an object may be small
 _ONE_DIRECTION = 0.2  # probability that only one direction of the flow is known, as in `Tracker`
 # With few training scenes, the network would recognize their objects. These are the probabilities that a crop
@@ -140,9 +142,10 @@ class FusionCrops(TrainingCrops):
         factor = choose_factor(self.model.pipeline, (height, width), usual_width, has_detector=True)
         image = image._replace(annotations=[image.annotations[rng.integers(len(image.annotations))]])
         if is_real and rng.random() < 0.5:
-            image = _zoom(
-                image, math.exp(rng.uniform(math.log(_MIN_ZOOM), math.log(_MAX_ZOOM))), self.is_flow
-            )
+            max_zoom = _MAX_FLOW_ZOOM if self.is_flow else _MAX_ZOOM
+            image = _zoom(image, math.exp(rng.uniform(math.log(_MIN_ZOOM), math.log(max_zoom))), self.is_flow)
+        if is_real and self.is_flow and rng.random() < _RECOLORED:
+            image = image._replace(image_rgb=_recolor(image.image_rgb, rng))
         n_quarter_turns = int(rng.integers(4)) if recipe.quarter_turns else 0
         if recipe.vertical_flips and rng.random() < 0.5:
             n_quarter_turns += 2  # Together with the random horizontal flip, this is a vertical flip.
@@ -218,6 +221,15 @@ def augment_motion(descriptors: Tensor, rng: np.random.Generator) -> Tensor:
     scaled = torch.asinh(torch.sinh(lengths) * 2 ** rng.uniform(-0.8, 1.3))
     vectors = vectors * (scaled / lengths.clamp(min=1e-6))[:, None]
     return torch.cat([vectors.flatten(0, 1), scaled])
+
+
+def _recolor(image_rgb: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Shuffle the color channels of an image (H, W, 3), uint8, and change their gamma."""
+    gammas = np.exp(rng.normal(scale=0.25) + rng.normal(scale=0.08, size=3))
+    tables = np.rint(255 * np.linspace(0, 1, 256) ** gammas[:, None]).astype(np.uint8)
+    return np.dstack(
+        [table[image_rgb[..., idx]] for table, idx in zip(tables, rng.permutation(3), strict=True)]
+    )
 
 
 def _zoom(image: SegmentedImage, zoom: float, is_flow: bool) -> SegmentedImage:

@@ -17,8 +17,8 @@ from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.runtime.defaults import N_FLOW_CHANNELS
 
 MIN_SIDE = 32  # pixels; smaller images leave no room for motion
-_MIN_AREA, _MAX_AREA = 0.003, 0.3  # of a moving segment, as a fraction of the image
-_MIN_SPEED, _MAX_SPEED = 0.8, 9.0  # typical speed of a scene, in pixels per frame
+_MIN_AREA, _MAX_AREA = 0.003, 0.45  # of a moving segment, as a fraction of the image
+_MIN_SPEED, _MAX_SPEED = 0.8, 16.0  # typical speed of a scene, in pixels per frame
 
 
 def move_objects(image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Generator) -> SegmentedImage:

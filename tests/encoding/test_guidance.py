@@ -135,6 +135,20 @@ def test_padded_and_smaller_flow_fit_the_frame(flow_segmenter):
     np.testing.assert_allclose(enlarged[45, 70], [1, 5, -1, -5])
 
 
+def test_motion_of_a_plane_is_removed():
+    y, x = np.mgrid[-1:1:120j, -1:1:214j]
+    flow = np.dstack([2 * x * y + y, 2 * x * x - 3]).astype(np.float32)
+    assert np.abs(remove_camera_motion(flow)).max() < 0.01
+
+
+def test_close_up_is_not_taken_for_the_background():
+    y, x = np.mgrid[-1:1:120j, -1:1:214j]
+    is_object = np.hypot(y, x) < 0.7  # 38 % of the frame
+    flow = np.dstack([0 * y, np.where(is_object, 0, 4)]).astype(np.float32)  # The camera follows the object.
+    speeds = np.linalg.norm(remove_camera_motion(flow), axis=2)
+    np.testing.assert_allclose(speeds, 4.0 * is_object, atol=0.1)
+
+
 def test_camera_motion_alone_gives_the_rgb_result(segmenter, flow_segmenter):
     zoom = np.dstack([COLS - 60, ROWS - 40]).astype(np.float32) / 20 + 3
     assert np.abs(remove_camera_motion(zoom)).max() < 1e-3
