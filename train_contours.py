@@ -180,10 +180,8 @@ def find_run(args: argparse.Namespace, loaded: lib.LoadedModel) -> Path | None:
         )
         from lib.legacy.runs import upgrade_detector_run
 
-        resume, run = (
-            args.out_dir / "last_model.pth",
-            upgrade_detector_run(earlier, loaded, RECIPE["batch_size"]),
-        )
+        resume = args.out_dir / "last_model.pth"
+        run = upgrade_detector_run(earlier, loaded, RECIPE["batch_size"])
         lib.save_checkpoint({**run, "options": describe_run(args)}, resume)
     if resume and lib.read_checkpoint(resume).get("options") != describe_run(args):
         raise InputError(

@@ -136,9 +136,7 @@ def resumed_methods(args: argparse.Namespace) -> dict[str, dict[str, Any]]:
 
 def _resumed_record(args: argparse.Namespace) -> dict[str, Any]:
     """Return the record of the evaluation that `--resume` continues; it is empty for a new evaluation."""
-    from lib.evaluation.record import (
-        read_record,
-    )  # This import loads PyTorch, which --help must not wait for.
+    from lib.evaluation.record import read_record  # This loads PyTorch, which --help must not wait for.
 
     return read_record(args.out_dir) if args.resume else {}
 

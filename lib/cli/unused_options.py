@@ -17,7 +17,11 @@ logger = logging.getLogger(__name__)
 
 _SLIC_OPTIONS = ("nspix", "niter", "loss", "compactness", "nannotations", "color_jitter", "patch_jitter")
 _DAVIS_OPTIONS = (
-    *("davis2017_root", "davis_optflow_folder", "optflow_method", "davis_train_split", "davis_val_split"),
+    "davis2017_root",
+    "davis_optflow_folder",
+    "optflow_method",
+    "davis_train_split",
+    "davis_val_split",
 )
 
 Unused = Iterator[tuple[Collection[str], str]]  # names of options, and the reason why they have no effect

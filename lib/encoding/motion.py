@@ -50,9 +50,8 @@ class Motion(NamedTuple):
     @property
     def has_objects(self) -> bool:
         """True if any motion stands out from the background, so that `cues` are not zero."""
-        return (
-            self.reliability > 0 or np.minimum(self.speeds[..., 0], self.speeds[..., 1]).max() > _OUTSTANDING
-        )
+        slower = np.minimum(self.speeds[..., 0], self.speeds[..., 1])
+        return self.reliability > 0 or slower.max() > _OUTSTANDING
 
     def cues(self, settings: PipelineSettings) -> Cues:
         """Return the speed as a feature, and its gradient as a boundary map.

@@ -5,16 +5,14 @@ from itertools import pairwise
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from lib.networks.layers import (
-    ConvBlock,
-)
+from lib.networks.layers import ConvBlock
 
 
 class ExtraContourNetwork(nn.Module):
     """Predict object boundaries from extra channels, with a small U-Net [1]_.
 
     It takes `n_descriptors` unit-free descriptors, the RGB boundary map and the colors on a coarse grid; see
-    `lib.encoding.guidance.contour_network_input`. Before training, it finds no boundaries. If it is built
+    `lib.legacy.encoder.contour_network_input`. Before training, it finds no boundaries. If it is built
     `with_foreground`, it also predicts which side of a boundary belongs to a moving object.
 
     References

@@ -11,10 +11,7 @@ from model import CompositeSSNModel, SSNModel, SuperpixelModel
 def upgrade_arguments(checkpoint: dict[str, Any]) -> tuple[type[SuperpixelModel], dict[str, Any]]:
     """Return the class of the model in an earlier checkpoint, and all arguments of its constructor."""
     weights, arguments = checkpoint["weights"], dict(checkpoint["model_args"])
-    if (
-        arguments.get("class", composite.CompositeSSNModel.stored_name)
-        != composite.CompositeSSNModel.stored_name
-    ):
+    if "class" in arguments and arguments["class"] != composite.CompositeSSNModel.stored_name:
         raise ValueError(f"the model class {arguments['class']!r} is unknown")
     if "architecture" not in arguments:  # Before version 1.9, all models had the network of the paper.
         arguments = {**measure_published_sizes(weights), **arguments}

@@ -7,11 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from lib.networks.layers import (
-    ConvBlock,
-    resize_like,
-    upsample_cropped,
-)
+from lib.networks.layers import ConvBlock, resize_like, upsample_cropped
 
 _MAX_PIXELS = 2**20  # Larger inputs of the detector are downsampled.
 

@@ -34,7 +34,7 @@ from model import FusionSSNModel
 INPUT_NAMES = ("descriptors", "features", "rgb_contours", "resnet_4", "resnet_8", "resnet_16")
 
 # Batches take turns among independent streams of examples, so that up to this many workers and ranks never
-# compute the same example twice. The windows of all streams together hold 0.9 GB for 480p frames.
+# compute the same example twice. The windows of all streams together hold 1 GB for 480p frames.
 _N_STREAMS, _WINDOW, _CROPS_PER_EXAMPLE = 8, 16, 20
 # These lengths are in pixels of the fusion network. Crops are aligned with its coarsest input. Batch norm
 # needs the smallest crop, and an example keeps only a random part of an image beyond the largest side.
