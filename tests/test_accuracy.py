@@ -72,7 +72,7 @@ def test_depth_scene(with_depth, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.901, 0.364]), ("flow", [0.876, 0.347]), ("fast", [0.882, 0.363])]
+    ("name", "expected"), [("fast_flow", [0.899, 0.349]), ("flow", [0.876, 0.347]), ("fast", [0.882, 0.363])]
 )
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()

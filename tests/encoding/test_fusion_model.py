@@ -79,6 +79,8 @@ def test_extra_weight_scales_both_outputs():
     torch.testing.assert_close(half.features[:, 20:], full.features[:, 20:] / 2)
     np.testing.assert_allclose(half.extra_contours, full.extra_contours / 2)
     assert full.features[:, 20:].std() > 10
+    graphs = [load("fast_flow").oversegment(maps, 8) for maps in (full, half)]
+    assert np.ptp(graphs[1].embedding) == pytest.approx(np.ptp(graphs[0].embedding) / 2, rel=0.1)
 
 
 def test_no_information_gives_exactly_the_rgb_result():
@@ -119,3 +121,11 @@ def test_a_small_fast_object_keeps_its_flow_under_parallax(name):
     flow[..., 0], flow[..., 1] = np.where(disk, 20, np.sin(cols / 30) * np.sin(rows / 35)), 0
     assert best_iou(load(name)(image, 50, flow=flow).labels, disk) > 0.7
     assert best_iou(load("fast")(image, 50).labels, disk) < 0.5
+
+
+def test_a_small_moving_object_survives_among_few_superpixels():
+    image, flow, _ = make_scene(radius=0.0)
+    cross = np.zeros(image.shape[:2], bool)
+    cross[112:122, 100:130] = cross[102:132, 110:120] = True  # 0.6 % of the frame
+    flow[cross] = 6, 2
+    assert best_iou(load("fast_flow")(image, 4, flow=flow).labels, cross) > 0.5
