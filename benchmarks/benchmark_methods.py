@@ -25,6 +25,7 @@ from tqdm import tqdm
 from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
+from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.evaluation.methods import MOST_TRIES, N_TRIES, SEEDS, SLIC, Baseline, Setting, check_ximgproc
 from lib.files.images import read_image
@@ -46,6 +47,13 @@ REFERENCES = {"slic": "time / SLIC", "contour": "time / `contour`"}  # column of
 N_TIMED_IMAGES = 8  # of a dataset
 COUNT_TOLERANCE = 0.02  # ASA is interpolated if a method misses the requested number by a larger fraction.
 FAST_SLIC_COMPACTNESS = 20  # has the best ASA of 5, 10, 20, 30 and 50 on 15 images of BSDS500 val
+
+
+class Pretrained(Baseline):
+    """A pretrained model, whose superpixels are connected. Enforcing that would remove its small objects."""
+
+    def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
+        return [self.label(image.image_rgb, n_spixels) for n_spixels, _ in settings]
 
 
 def build_parser() -> cli.Parser:
@@ -150,7 +158,7 @@ def load_pretrained(name: str, reduce: int | None = None) -> Baseline:
     """Return a pretrained model, at its own resolution unless `reduce` is given."""
     segmenter = Segmenter.from_checkpoint(shipped_weights(name), reduce=reduce)
     title = f"`{name}`" if reduce is None else f"`{name} --reduce {reduce}`"
-    return Baseline(title, lambda image_rgb, n_spixels: segmenter(image_rgb, n_spixels).labels, {})
+    return Pretrained(title, lambda image_rgb, n_spixels: segmenter(image_rgb, n_spixels).labels, {})
 
 
 def load_fast_slic() -> Baseline:
