@@ -116,6 +116,6 @@ def test_one_version_everywhere():
 
 def test_the_workflow_has_the_steps_of_the_ci():
     workflow = (REPO_ROOT / ".github/workflows/tests.yml").read_text()
-    commands = r"^(?:test_command=')?((?:pip install|python -m pytest|ruff|mypy).*?)'?$"
+    commands = r"^(?:test_command=')?((?:pip install|python -m pytest|ruff|mypy).*?)'?(?: & #.*)?$"
     for command in re.findall(commands, (REPO_ROOT / ".ci/run").read_text(), re.MULTILINE):
         assert f"- run: {command}\n" in workflow
