@@ -5,10 +5,12 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from skimage.data import coffee
 
 from benchmarks import benchmark_methods
+from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
-from lib.evaluation.methods import Baseline
+from lib.evaluation.methods import Baseline, Setting
 from lib.outputs.plots import plot_accuracy_time
 
 
@@ -87,3 +89,11 @@ def test_plot_connects_the_settings_of_one_method():
     points = {"a": (0.2, 0.96), "other": (0.3, 0.93), "a, slow": (0.6, 0.97), "a, quick": (0.1, 0.95)}
     figure = plot_accuracy_time(points, highlighted="a", y_label="ASA", curve=["a", "a, slow", "a, quick"])
     assert list(figure.axes[0].lines[0].get_xdata()) == [0.1, 0.2, 0.6]
+
+
+def test_pretrained_models_keep_their_small_superpixels():
+    scene = SegmentedImage("coffee", coffee(), [])
+    (labels,) = benchmark_methods.load_pretrained("fast").segment(scene, [Setting(200)])
+    sizes = np.bincount(labels.ravel())
+    assert len(sizes) == 200
+    assert sizes.min() < sizes.mean() / 10

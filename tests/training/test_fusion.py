@@ -100,9 +100,8 @@ def test_synthetic_flow_separates_the_moved_object():
         contrasts.append(np.linalg.norm(inside - outside))
         asymmetries.append(np.abs(inside[:2] + inside[2:]).max() / np.abs(inside).max())
     assert np.median(contrasts) > 1
-    assert (
-        np.median(asymmetries) < 0.3
-    )  # Under fast motion, the estimate may fail, as it does in real videos.
+    # Under fast motion, the estimate may fail, as it does in real videos.
+    assert np.median(asymmetries) < 0.3
 
 
 def test_recoloring_keeps_the_order_of_the_gray_levels():
