@@ -110,8 +110,42 @@ def test_one_click_selects_a_long_moving_object_and_not_its_twin():
     image = IMAGE.copy()
     image[50:90, 20:160, 2] += 60  # Color alone would select only one half of the bar.
     image[50:90, 160:300, 0] += 60
+    image[twin] = image[bar]
     mask = load("fast_flow")(image, 100, flow=(bar | twin)[..., None] * np.float32([5, 0])).select([(70, 50)])
     assert (mask & bar).sum() / (mask | bar).sum() > 0.9
+
+
+def test_one_click_selects_both_parts_of_an_occluded_object():
+    bar, pole = np.zeros((2, *DISK.shape), bool)
+    bar[100:150, 60:260], pole[:, 150:166] = True, True
+    bar &= ~pole
+    image = IMAGE.copy()
+    image[bar, 0] += 60
+    image[pole] = 40
+    regions = load("fast_flow")(image, 100, flow=bar[..., None] * np.float32([5, 0]))
+    mask = regions.select([(125, 100)])
+    assert (mask & bar).sum() / (mask | bar).sum() > 0.9
+    assert not (load("fast")(image, 100).select([(125, 100)])[:, 166:]).any()
+
+
+def test_a_click_on_a_still_object_selects_what_rgb_selects():
+    image = IMAGE.copy()
+    image[30:130, 230:280, 0] += 60
+    image[130:220, 230:280, 2] += 60
+    expected = load("fast")(image, 100).select([(80, 255)])
+    mask = load("fast_flow")(image, 100, flow=FLOW).select([(80, 255)])
+    assert expected.sum() == pytest.approx(100 * 50, rel=0.05)
+    assert (mask & expected).sum() / (mask | expected).sum() > 0.95
+
+
+def test_region_merging_amplifies_the_predicted_boundaries_and_clicks_do_not():
+    segmenter = load("fast_flow")
+    maps = segmenter.encode(segmenter.prepare(IMAGE, flow=FLOW), 8)
+    assert 0.5 < maps.click_contours.max() <= 1
+    np.testing.assert_allclose(maps.extra_contours, np.minimum(20 * maps.click_contours, 1.2), rtol=1e-6)
+    graph = segmenter.merge(maps, segmenter.oversegment(maps, 8), 8).graph
+    lengths, for_merging, for_clicks = graph.borders
+    assert (np.exp(for_merging / lengths) - np.exp(for_clicks / lengths)).max() > 0.9
 
 
 @pytest.mark.parametrize("name", ["fast_flow", "fast", "flow"])
