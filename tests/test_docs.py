@@ -9,6 +9,8 @@ import pytest
 
 from demo import make_depth
 from docs import make_api
+from helpers import write_video
+from lib.files.images import read_image
 from lib.files.weights import file_sha256
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 
@@ -55,7 +57,7 @@ def scripts_in(block):
 
 @pytest.fixture(autouse=True)
 def _in_a_copy_of_the_repo(tmp_path, monkeypatch):
-    """Run each test in a folder with the files of the examples. The demo clip has only three frames there."""
+    """Run each test in a folder with the files of the examples. The demo videos have few frames there."""
     (tmp_path / "demo" / "clip").mkdir(parents=True)
     frames = sorted(REPO_ROOT.glob("demo/clip/*.jpg"))[:3]
     for path in (REPO_ROOT / "trained_models", REPO_ROOT / "docs", *REPO_ROOT.glob("demo/*.*"), *frames):
@@ -87,6 +89,10 @@ RUNNABLE_BLOCKS = [
 def test_commands_write_their_outputs(block):
     if "demo/make_depth.py scenes" in block:
         make_depth.main(Path("scenes"))
+    if "demo/horse.mp4" in block:
+        frames = [read_image(path) for path in sorted(Path("demo/clip").iterdir())]
+        Path("demo/horse.mp4").unlink()
+        write_video(pytest.importorskip("av"), Path("demo/horse.mp4"), frames, shape=frames[0].shape[:2])
     for script, argv in scripts_in(block):
         script.main(argv)
     outputs = re.findall(r"--(?:out|out_dir|save_labels) (\S+)", block)

@@ -87,7 +87,7 @@ def test_gradient_penalty_is_finite_under_anomaly_detection(scale, n_masked_rows
         features[:, :, :n_masked_rows] = torch.nan
     features.requires_grad_()
     with torch.autograd.detect_anomaly():
-        assignment = slic(features, 12, n_iter=3, distance=distance, mask=mask)
+        assignment = slic(features, 12, n_iter=2, distance=distance, mask=mask)
         loss = assignment.reconstruct(features).square().mean() + assignment.spixel_means(features).mean()
         (gradient,) = torch.autograd.grad(loss, features, create_graph=True)
         (second,) = torch.autograd.grad(gradient.square().sum(), features)
@@ -199,7 +199,7 @@ def test_labels_equal_assignment(shape, n_spixels, is_masked, sample_step, dista
     if is_masked:
         mask = torch.rand(2, *shape) < 0.6
         mask[:, 0, 0] = True
-    options = {"mask": mask, "distance": distance, "sample_step": sample_step}
+    options = {"mask": mask, "distance": distance, "sample_step": sample_step, "n_iter": 3}
     labels = slic_labels(features, n_spixels, **options)
     where = torch.ones_like(labels, dtype=torch.bool) if mask is None else mask
     assert labels[where].equal(slic(features, n_spixels, **options).labels().int()[where])

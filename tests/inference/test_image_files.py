@@ -268,12 +268,12 @@ def test_out_of_core_gives_the_same_files(photos, tmp_path):
     assert written[0] == written[1]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_stopped_run_leaves_whole_files(photos, tmp_path, number):
-    image = Image.open(photos / "a.png").resize((920, 600))
-    for idx in range(200):
-        image.save(photos / f"{idx}.jpg")
+    Image.open(photos / "a.png").resize((920, 600)).save(photos / "0.jpg")
+    for idx in range(1, 200):
+        (photos / f"{idx}.jpg").write_bytes((photos / "0.jpg").read_bytes())
     command = [sys.executable, cli.REPO_ROOT / "inference_base_model.py", "--base_model_weights=none"]
     command += ["--image=photos", "--out=o", "--save_labels=o", "--save_annotations=all.json"]
     process = subprocess.Popen(command, cwd=tmp_path)

@@ -115,7 +115,7 @@ def test_it_exports(tmp_path):
     assert export_model.main([f"--weights={tmp_path}/own.pth", f"--out={tmp_path}/own.pt2"])[:2] == (5, 9)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_example_of_the_manual(bsds_root, tmp_path):
     """Add the file to a copy of the repository, and run the command with fewer and smaller crops."""
     section = (

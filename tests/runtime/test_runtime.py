@@ -45,6 +45,7 @@ def test_full_precision_holds_until_the_last_block_ends():
         torch.set_float32_matmul_precision(before)
 
 
+@pytest.mark.integration
 @needs_switches
 @pytest.mark.skipif(sys.platform != "linux", reason="forks, because PyTorch cannot reset its switches")
 def test_full_precision_leaves_no_trace_in_the_switches():
@@ -82,7 +83,7 @@ assert resident_megabytes() - before < 40
     subprocess.run([sys.executable, "-c", program], cwd=cli.REPO_ROOT, check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems keep no freed memory")
 def test_a_segmenter_leaves_the_memory_of_other_arrays_alone():
     program = """

@@ -47,6 +47,7 @@ class StopAll(logging.Handler):
             subprocess.run(["kill", f"-{self.number}", *map(str, pids)], check=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
 def test_a_signal_to_all_processes_saves_a_training_that_resumes(
     number, status, bsds_root, tmp_path, monkeypatch, caplog, capfd

@@ -9,7 +9,7 @@ from PIL import Image
 from benchmarks import benchmark_clicks, benchmark_gpu
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_benchmark_of_one_device(bsds_root, capsys, monkeypatch):
     monkeypatch.setattr(benchmark_gpu, "FRAME", (60, 92))
     monkeypatch.setattr(benchmark_gpu, "N_REPEATS", 1)

@@ -43,7 +43,7 @@ def test_wrong_options_are_answered_before_pytorch_is_loaded():
         assert done.stdout == "[False, False, False]\n", done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_demo_needs_no_option_and_flow_helps(here):
     script = REPO_ROOT / "inference_optflow_composite_model.py"
     run = subprocess.run([sys.executable, script, "--save_labels=l.npy"], capture_output=True, text=True)

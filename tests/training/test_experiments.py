@@ -89,12 +89,11 @@ def make_scenes(n_channels, n_images):
     return n_images * [SegmentedImage("scene", image_rgb, [labels], extra, 4 * (n_channels == 4))]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_every_kind_of_crop_reaches_a_worker_that_is_not_forked(method):
+@pytest.mark.integration
+def test_every_kind_of_crop_reaches_a_worker_that_is_not_forked():
     """Python 3.14 uses forkserver, which passes fewer than 256 file descriptors, one for each tensor."""
-    if method not in multiprocessing.get_all_start_methods():
-        pytest.skip(f"this system has no {method}")
+    # Both methods pickle the crops, and only forkserver has that limit.
+    method = "forkserver" if "forkserver" in multiprocessing.get_all_start_methods() else "spawn"
     recipe = Recipe(
         n_steps=9000, distill_steps=2000, contour_crops=1, crop_size=32, n_spixels=CountRange(4, 4)
     )

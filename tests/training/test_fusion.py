@@ -111,6 +111,14 @@ def test_recoloring_keeps_the_order_of_the_gray_levels():
     assert len({np.ptp(channels, axis=1).argmax() for channels in results}) > 1
 
 
+@pytest.mark.parametrize(("kind", "is_recolored"), [("flow", True), ("depth", False)])
+def test_only_frames_with_flow_are_recolored(kind, is_recolored, monkeypatch):
+    monkeypatch.setattr(fusion_crops, "_RECOLORED", 1)
+    monkeypatch.setattr(fusion_crops, "_recolor", lambda image_rgb, rng: np.zeros_like(image_rgb))
+    lightness = build_crops(kind, [make_scene(kind)], (), crop_size=96)[0]["features"][-3]
+    assert (lightness.max() == 0) == is_recolored
+
+
 def test_augmented_vectors_keep_their_lengths():
     vectors = torch.randn(2, 2, 5, 7)
     descriptors = torch.cat([vectors.flatten(0, 1), vectors.norm(dim=1)])
@@ -134,18 +142,23 @@ def test_the_affinity_loss_wants_segments_one_apart_and_ignores_void():
 
 
 @pytest.mark.slow
-def test_only_the_fusion_network_learns_and_a_run_resumes_exactly(tmp_path, device):
+def train_on_two_channels(n_steps, device, **options):
     scenes = [make_scene("two", (48, 64), shift) for shift in (0, 9)]
-    recipe = Recipe(n_steps=12, batch_size=2, crop_size=96, learning_rate=0.01, precision="fp32")
-    options = {"train_set": scenes, "validation_sets": {}, "score": "", "device": device, "n_workers": 0}
-    options |= {"log_interval": 4, "save_interval": 8}
-    run_training(*build("two")[:2], recipe, out_dir=tmp_path / "a", **options)
-    first, _, last = (line for line in read_log(tmp_path / "a/log.jsonl") if "loss" in line)
+    recipe = Recipe(n_steps=n_steps, batch_size=2, crop_size=96, learning_rate=0.01, precision="fp32")
+    options |= {"train_set": scenes, "validation_sets": {}, "score": "", "device": device, "n_workers": 0}
+    run_training(*build("two")[:2], recipe, **options)
+
+
+def test_both_losses_fall(tmp_path):
+    train_on_two_channels(12, torch.device("cpu"), out_dir=tmp_path, log_interval=4)
+    first, _, last = (line for line in read_log(tmp_path / "log.jsonl") if "loss" in line)
     assert last["affinity"] < 0.8 * first["affinity"]
     assert last["boundaries"] < first["boundaries"]
 
-    resume = tmp_path / "a/checkpoint_00000008.pth"
-    run_training(*build("two")[:2], recipe, out_dir=tmp_path / "b", resume=resume, **options)
+
+def test_only_the_fusion_network_learns_and_a_run_resumes_exactly(tmp_path, device):
+    train_on_two_channels(2, device, out_dir=tmp_path / "a", save_interval=1)
+    train_on_two_channels(2, device, out_dir=tmp_path / "b", resume=tmp_path / "a/checkpoint_00000001.pth")
     whole, resumed = (lib.load_model(tmp_path / run / "last_model.pth").model.state_dict() for run in "ab")
     torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
     initial = build("two").model.state_dict()

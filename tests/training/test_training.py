@@ -95,6 +95,7 @@ def test_steps_before_an_error_are_saved(train, tmp_path, error, save_minutes):
     assert read_checkpoint(tmp_path / "log/last_model.pth")["step"] == 3
 
 
+@pytest.mark.usefixtures("short_search")
 def test_run_ends_when_the_score_no_longer_rises(train, tmp_path, caplog):
     """Resumed, it has still ended. It chooses settings for inference once, unless that was stopped."""
     caplog.set_level("INFO")
