@@ -141,7 +141,7 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("_example_files")
+@pytest.mark.usefixtures("_example_files", "short_search")
 @pytest.mark.parametrize(
     "script",
     [  # The export examples trace every model, and tests/scripts covers the same formats.
