@@ -64,7 +64,7 @@ def make_fusion() -> None:
     forward, backward = estimate_flow(frame, following), estimate_flow(frame, previous)
     segmenter = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)
     maps = segmenter.encode(segmenter.prepare(frame, flow=(forward, backward)), N_SPIXELS)
-    boundaries = maps.click_contours
+    boundaries = maps.extra_contours / segmenter.model.pipeline.max_extra_boundary
     flow_colors = draw_flow(maps.picture.flow)[: frame.shape[0], : frame.shape[1]]
     panels = {
         "Video frame and optical flow": _with_inset(frame, flow_colors),

@@ -36,8 +36,8 @@ def build_fast_model(**arguments: Any) -> LoadedModel:
 
 def build_flow_composite(base: LoadedModel, **arguments: Any) -> LoadedModel:
     """Build a composite for optical flow on a trained base model, like `fast_flow` on `fast`."""
-    # The settings were chosen by cross-validation on the training videos of DAVIS 2016.
-    fusion = {"n_extra_features": 4, "embedding_weight": 100.0, "boundary_weight": 20.0, "max_boundary": 1.2}
+    # The weights were chosen on the five validation videos among the training videos of DAVIS 2016.
+    fusion = {"n_extra_features": 4, "embedding_weight": 100.0, "boundary_weight": 5.0}
     return _build_composite(base, fusion, n_extra_channels=N_FLOW_CHANNELS, takes_flow=True, **arguments)
 
 

@@ -72,7 +72,7 @@ def test_depth_scene(with_depth, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.892, 0.358]), ("flow", [0.876, 0.347]), ("fast", [0.882, 0.363])]
+    ("name", "expected"), [("fast_flow", [0.899, 0.349]), ("flow", [0.876, 0.347]), ("fast", [0.882, 0.363])]
 )
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
@@ -80,15 +80,15 @@ def test_demo_clip(name, expected):
     assert found == pytest.approx(expected, abs=2 * TOLERANCE)
 
 
-@pytest.mark.parametrize(("name", "limit"), [("fast_flow", 1.2), ("flow", 3)])
-def test_the_learned_boundary_map_outlines_the_horse_and_is_limited(name, limit):
+@pytest.mark.parametrize("name", ["fast_flow", "flow"])
+def test_the_learned_boundary_map_outlines_the_horse_and_is_limited(name):
     frame, flow, horse = read_rider()
     segmenter = load(name)
     maps = segmenter.encode(segmenter.prepare(frame, flow=flow), 100)
     blurred = gaussian_filter(horse.astype(float), 3)[:: maps.factor, :: maps.factor]
     is_near = abs(blurred - 0.5) < 0.3
     assert maps.extra_contours[is_near].mean() > 10 * maps.extra_contours[~is_near].mean()
-    assert maps.extra_contours.max() == pytest.approx(limit)
+    assert maps.extra_contours.max() == segmenter.model.pipeline.max_extra_boundary
 
 
 @pytest.mark.parametrize("name", ["fast_flow", "flow"])

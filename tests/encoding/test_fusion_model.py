@@ -138,14 +138,16 @@ def test_a_click_on_a_still_object_selects_what_rgb_selects():
     assert (mask & expected).sum() / (mask | expected).sum() > 0.95
 
 
-def test_region_merging_amplifies_the_predicted_boundaries_and_clicks_do_not():
+def test_region_merging_weights_the_predicted_boundaries_and_clicks_do_not():
     segmenter = load("fast_flow")
     maps = segmenter.encode(segmenter.prepare(IMAGE, flow=FLOW), 8)
     assert 0.5 < maps.click_contours.max() <= 1
-    np.testing.assert_allclose(maps.extra_contours, np.minimum(20 * maps.click_contours, 1.2), rtol=1e-6)
+    np.testing.assert_allclose(maps.extra_contours, np.minimum(5 * maps.click_contours, 3), rtol=1e-6)
     graph = segmenter.merge(maps, segmenter.oversegment(maps, 8), 8).graph
-    lengths, for_merging, for_clicks = graph.borders
-    assert (np.exp(for_merging / lengths) - np.exp(for_clicks / lengths)).max() > 0.9
+    weighted = maps._replace(click_contours=None)
+    other = segmenter.merge(weighted, segmenter.oversegment(weighted, 8), 8).graph
+    np.testing.assert_array_equal(graph.borders[1], other.borders[1])
+    assert (graph.borders[2] < other.borders[2]).all()
 
 
 @pytest.mark.parametrize("name", ["fast_flow", "fast", "flow"])
