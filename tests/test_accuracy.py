@@ -72,7 +72,7 @@ def test_depth_scene(with_depth, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.899, 0.349]), ("flow", [0.876, 0.347]), ("fast", [0.882, 0.363])]
+    ("name", "expected"), [("fast_flow", [0.899, 0.356]), ("flow", [0.876, 0.347]), ("fast", [0.882, 0.363])]
 )
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
@@ -98,6 +98,18 @@ def test_flow_leaves_few_tiny_superpixels_and_helps_clicks(name):
     assert score(regions, ["tiny_fraction"])[0] < 0.15
     mask = regions.select([(125, 180), (85, 245), (125, 115)])
     assert (mask & horse).sum() / (mask | horse).sum() > 0.8
+
+
+def test_regions_on_a_predicted_boundary_keep_the_outline_of_the_horse():
+    frame, flow, horse = read_rider()
+    segmenter = load("fast_flow")
+    maps = segmenter.encode(segmenter.prepare(frame, flow=flow), 30)
+    graph = segmenter.oversegment(maps, 30)
+    recall, recall_without = (
+        score(segmenter.merge(maps, each, 30), ["boundary_recall"], horse)[0]
+        for each in (graph, graph._replace(inner_contours=None))
+    )
+    assert recall > recall_without + 0.03
 
 
 def test_clicks_get_boundary_strengths_like_those_of_rgb():
