@@ -7,6 +7,7 @@ they take seconds per click at full size.
 
 The data is a folder of images with a folder of masks of the same names, or the 13th frame of each DAVIS
 video. In a mask, 0 is the background. The value 128 is void if the mask also has 255, as in the GrabCut data.
+On DAVIS, a flow model gets the DIS flow to the next and to the previous frame.
 The benchmark needs OpenCV: pip install opencv-python-headless
 """
 
@@ -22,8 +23,10 @@ from skimage.segmentation import random_walker
 
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
+from lib.datasets.davis import read_split
+from lib.preprocessing.network_input import reads_flow
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
-from ssn_superpixels import Segmenter, Superpixels
+from ssn_superpixels import Segmenter, Superpixels, estimate_flow
 
 FRAME = "00012"
 N_CLICKS, TARGET_IOUS = 20, (0.85, 0.90)
@@ -35,6 +38,7 @@ Click = tuple[int, int, bool]  # The row, the column, and whether the click is p
 EXAMPLES = (
     "%(prog)s --images images --masks masks",
     "%(prog)s --davis2017_root DAVIS2017 --compare",
+    "%(prog)s --davis2017_root DAVIS2017 --weights fast_flow",
 )
 
 
@@ -44,6 +48,21 @@ def read_truth(path: Path, size: tuple[int, int]) -> np.ma.MaskedArray:
         single = image if len(image.getbands()) == 1 else image.convert("L")
         values = np.asarray(single.resize(size, Image.Resampling.NEAREST))
     return np.ma.array(values > 0, mask=(values == 128) & (values.max() == 255))
+
+
+def read_rgb(path: Path, size: Sequence[int] | None) -> Image.Image:
+    """Read an image at a size (W, H), by default at its own."""
+    with Image.open(path) as image:
+        return image.convert("RGB").resize(image.size if size is None else (size[0], size[1]))
+
+
+def estimate_davis_flow(frame_file: Path, frame: Image.Image) -> tuple[np.ndarray | None, np.ndarray | None]:
+    """Return the flow from a DAVIS frame to the next and to the previous one, or None beyond the video."""
+    neighbors = (frame_file.with_stem(f"{int(frame_file.stem) + step:05}") for step in (1, -1))
+    forward, backward = (
+        estimate_flow(frame, read_rgb(file, frame.size)) if file.exists() else None for file in neighbors
+    )
+    return forward, backward
 
 
 def find_click(truth: np.ndarray, mask: np.ndarray) -> Click | None:
@@ -138,7 +157,8 @@ def list_samples(args: argparse.Namespace) -> dict[str, tuple[Path, Path]]:
         return {name: (image, masks[name]) for name, image in images.items()}
     root = args.davis2017_root / "DAVIS"
     frames = {frame.parent.name: frame for frame in sorted(root.glob(f"JPEGImages/480p/*/{FRAME}.jpg"))}
-    names = [name for name in frames if not args.videos or name in args.videos.read_text().split()]
+    videos = read_split(str(args.videos), parameter="videos") if args.videos else frames
+    names = [name for name in frames if name in videos]
     if not names:
         raise ValueError(f"no video of {root}/JPEGImages/480p has a frame {FRAME}.jpg")
     return {name: (frames[name], root / f"Annotations/480p/{name}/{FRAME}.png") for name in names}
@@ -188,15 +208,18 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[list[float]]]:
     except ValueError as error:
         parser.error(str(error))
     segmenter = Segmenter.from_checkpoint(args.weights)
+    with_flow = reads_flow(segmenter.model, segmenter.scales)
+    if with_flow and args.images:
+        parser.error("a flow model needs the neighboring frames; use --davis2017_root instead of --images")
     results: dict[str, list[list[float]]] = {"select": []}
     times = []
     for name, (image_file, mask_file) in samples.items():
-        image = Image.open(image_file).convert("RGB")
-        image = image.resize(args.size or image.size)
+        image = read_rgb(image_file, args.size)
         truth = read_truth(mask_file, image.size)
         if not truth.any():
             parser.error(f"{mask_file} contains no object")
-        clicks, ious, click_times = click_and_score(segmenter(image, args.nspix), truth)
+        flow = estimate_davis_flow(image_file, image) if with_flow else None
+        clicks, ious, click_times = click_and_score(segmenter(image, args.nspix, flow=flow), truth)
         results["select"].append(ious)
         times.append(click_times)
         print(name, *(f"{iou:.2f}" for iou in ious), flush=True)

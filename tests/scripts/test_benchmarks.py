@@ -1,12 +1,14 @@
 """The benchmarks that docs/results.md names run on a CPU too."""
 
 import re
+import shutil
 
 import numpy as np
 import pytest
 from PIL import Image
 
 from benchmarks import benchmark_clicks, benchmark_gpu
+from lib.cli import REPO_ROOT
 
 
 @pytest.mark.integration
@@ -43,3 +45,18 @@ def test_benchmark_of_clicks_ignores_void_pixels(tmp_path, capsys):
     with pytest.raises(SystemExit):
         benchmark_clicks.main(options)
     assert "no mask for 1 images" in capsys.readouterr().err
+
+
+def test_a_flow_model_selects_a_camouflaged_object_in_the_benchmark(tmp_path, capsys):
+    frame_dir, mask_dir = (tmp_path / "DAVIS" / kind / "480p/horse" for kind in ("JPEGImages", "Annotations"))
+    frame_dir.mkdir(parents=True)
+    mask_dir.mkdir(parents=True)
+    for idx in range(3):
+        shutil.copy(REPO_ROOT / f"demo/clip/{idx:05}.jpg", frame_dir / f"{idx + 11:05}.jpg")
+    shutil.copy(REPO_ROOT / "demo/clip_mask.png", mask_dir / "00012.png")
+    options = [f"--davis2017_root={tmp_path}", "--weights=fast_flow"]
+    (ious,) = benchmark_clicks.main(options)["select"]
+    assert ious[0] > 0.7
+    with pytest.raises(SystemExit):
+        benchmark_clicks.main([f"--images={mask_dir}", f"--masks={mask_dir}", "--weights=fast_flow"])
+    assert "needs the neighboring frames" in capsys.readouterr().err
