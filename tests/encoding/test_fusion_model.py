@@ -9,7 +9,9 @@ import torch
 
 import lib
 from lib.encoding import tiling
+from lib.interactive import select_object
 from lib.networks import detector
+from lib.postprocessing.merging import merge_graph
 from ssn_superpixels import InputError, Segmenter, Tracker
 
 load = cache(Segmenter.from_checkpoint)
@@ -138,16 +140,16 @@ def test_a_click_on_a_still_object_selects_what_rgb_selects():
     assert (mask & expected).sum() / (mask | expected).sum() > 0.95
 
 
-def test_region_merging_weights_the_predicted_boundaries_and_clicks_do_not():
-    segmenter = load("fast_flow")
-    maps = segmenter.encode(segmenter.prepare(IMAGE, flow=FLOW), 8)
-    assert 0.5 < maps.click_contours.max() <= 1
-    np.testing.assert_allclose(maps.extra_contours, np.minimum(5 * maps.click_contours, 3), rtol=1e-6)
-    graph = segmenter.merge(maps, segmenter.oversegment(maps, 8), 8).graph
-    weighted = maps._replace(click_contours=None)
-    other = segmenter.merge(weighted, segmenter.oversegment(weighted, 8), 8).graph
-    np.testing.assert_array_equal(graph.borders[1], other.borders[1])
-    assert (graph.borders[2] < other.borders[2]).all()
+def test_the_boundary_weight_acts_on_region_merging_and_not_on_clicks():
+    segmenter, graphs = Segmenter.from_checkpoint("fast_flow"), []
+    for weight in (1, 10):
+        segmenter.model.boundary_weight = weight
+        maps = segmenter.encode(segmenter.prepare(IMAGE, flow=FLOW), 8)
+        graphs.append(segmenter.oversegment(maps, 8))
+    weak, strong = (merge_graph(graph).costs.sum() for graph in graphs)
+    assert strong > 2 * weak
+    for point in (57, 64), (57, 89), (10, 10):  # the disk, its rim and the background, at half size
+        np.testing.assert_array_equal(*(select_object(graph, maps.small.rgb, point) for graph in graphs))
 
 
 @pytest.mark.parametrize("name", ["fast_flow", "fast", "flow"])

@@ -141,7 +141,6 @@ def test_the_affinity_loss_wants_segments_one_apart_and_ignores_void():
     assert loss(torch.randn_like(embedding), torch.full_like(labels, -1)) == 0
 
 
-@pytest.mark.slow
 def train_on_two_channels(n_steps, device, **options):
     scenes = [make_scene("two", (48, 64), shift) for shift in (0, 9)]
     recipe = Recipe(n_steps=n_steps, batch_size=2, crop_size=96, learning_rate=0.01, precision="fp32")
@@ -149,6 +148,7 @@ def train_on_two_channels(n_steps, device, **options):
     run_training(*build("two")[:2], recipe, **options)
 
 
+@pytest.mark.slow
 def test_both_losses_fall(tmp_path):
     train_on_two_channels(12, torch.device("cpu"), out_dir=tmp_path, log_interval=4)
     first, _, last = (line for line in read_log(tmp_path / "log.jsonl") if "loss" in line)
@@ -156,6 +156,7 @@ def test_both_losses_fall(tmp_path):
     assert last["boundaries"] < first["boundaries"]
 
 
+@pytest.mark.slow
 def test_only_the_fusion_network_learns_and_a_run_resumes_exactly(tmp_path, device):
     train_on_two_channels(2, device, out_dir=tmp_path / "a", save_interval=1)
     train_on_two_channels(2, device, out_dir=tmp_path / "b", resume=tmp_path / "a/checkpoint_00000001.pth")
