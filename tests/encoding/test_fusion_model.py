@@ -167,3 +167,16 @@ def test_a_small_moving_object_survives_among_few_superpixels():
     cross[112:122, 100:130] = cross[102:132, 110:120] = True  # 0.6 % of the frame
     flow[cross] = 6, 2
     assert best_iou(load("fast_flow")(image, 4, flow=flow).labels, cross) > 0.5
+
+
+def test_a_composite_spends_fewer_superpixels_on_printed_dots():
+    image, depth = IMAGE.copy(), np.where(DISK, 1.0, 3.0)
+    for row in range(20, 240, 40):
+        for col in range(210, 310, 30):
+            image[row : row + 8, col : col + 8] += 90
+    model, scales, _, merging = lib.build_channel_composite(lib.load_model("fast"), 1)
+    training_free, composite = (
+        np.bincount(segmenter(image, 40, extra=depth).labels.ravel())
+        for segmenter in (load("fast"), Segmenter(model, scales, merging=merging))
+    )
+    assert np.sum(composite < 200) < np.sum(training_free < 200) / 2
