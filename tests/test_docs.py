@@ -30,6 +30,7 @@ FOREIGN_OPTIONS = {
         "--binary_masks",
         "--folder",
         "--images",
+        "--videos",
         "--masks",
         "--methods",
         "--n_rounds",
