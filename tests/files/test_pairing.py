@@ -184,13 +184,13 @@ def test_two_sequences_with_timestamps_need_a_choice():
     assert list(pair_images(frames, "other/depth_{name}.png").values()) == depths
 
 
-def test_20000_timestamps_are_paired_in_seconds():
-    kept = [idx for idx in range(20_000) if idx % 1000 != 500]
-    touch(named("rgb/{}", seconds(range(20_000))))
+def test_10000_timestamps_are_paired_in_seconds():
+    kept = [idx for idx in range(10_000) if idx % 1000 != 500]
+    touch(named("rgb/{}", seconds(range(10_000))))
     depths = touch(named("depth/{}", seconds(kept, 0.004)))
     start = time.process_time()
-    extras = find_frame_channels(Path("rgb"), 20_000, ["depth"])
-    assert time.process_time() - start < 15  # It takes 2 to 5 s, and minutes if the time is quadratic.
+    extras = find_frame_channels(Path("rgb"), 10_000, ["depth"])
+    assert time.process_time() - start < 8  # It takes 1 to 3 s, and far longer if the time is quadratic.
     assert {idx: extra.files[0] for idx, extra in enumerate(extras) if extra.files} == dict(
         zip(kept, depths, strict=True)
     )

@@ -121,9 +121,8 @@ def test_merges_cross_contours_last():
 def test_a_small_region_on_a_predicted_boundary_merges_later(on_boundary, expected):
     widths = [12, 6, 6, 12]
     leaves = np.arange(4, dtype=np.int32).repeat(widths)[None].repeat(8, axis=0)
-    features = torch.tensor([0.0, 1, 11, 12])[leaves][
-        None
-    ]  # Both narrow regions resemble their wide neighbor.
+    values = torch.tensor([0.0, 1, 11, 12])  # Each narrow region resembles its wide neighbor.
+    features = values[leaves][None]
     graph = build_region_graph(leaves, features, np.zeros(leaves.shape, np.float32))
     graph = graph._replace(inner_contours=np.eye(4)[:, [on_boundary]])
     assert merge_graph(graph).region_of_leaf(3).tolist() == expected

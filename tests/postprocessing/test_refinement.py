@@ -8,6 +8,7 @@ from skimage.data import astronaut
 from skimage.measure import label
 from skimage.segmentation import slic
 
+from lib.encoding.encoder import choose_factor
 from lib.inference.tracking import Tracker
 from lib.metrics import score_label_maps
 from lib.postprocessing.connectivity import find_components
@@ -134,6 +135,7 @@ def test_small_superpixels_are_better_than_those_of_slic(segmenter, width):
 
 
 def test_photos_of_many_pixels_are_halved(segmenter):
-    picture = segmenter.prepare(np.zeros((1230, 1640, 3), np.uint8))
+    shape = 1230, 1640
+    picture = segmenter.prepare(np.zeros((*shape, 3), np.uint8))
     assert segmenter.encode(picture, 500).factor == 2  # superpixels are 64 pixels wide
-    assert segmenter.encode(picture, 1200).factor == 1  # 41
+    assert choose_factor(segmenter.model.pipeline, shape, 41, has_detector=True) == 1
