@@ -6,7 +6,7 @@
 from typing import Any
 
 from lib.files.weights import LoadedModel
-from lib.postprocessing.merging import MergeSettings
+from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.defaults import (
     DEFAULT_N_EXTRA_FEATURES,

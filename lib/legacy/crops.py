@@ -16,11 +16,11 @@ from scipy.ndimage import maximum_filter
 from torch import Tensor
 
 from lib.datasets.base import SegmentedImage, check_image
-from lib.encoding.boundaries import find_contours
 from lib.encoding.descriptors import N_FLOW_DESCRIPTORS
 from lib.encoding.guidance import choose_cell_size
 from lib.encoding.motion import describe_flow
 from lib.encoding.steps import describe_steps
+from lib.legacy.contours import find_contours
 from lib.legacy.encoder import TRAINED_FIT, contour_network_input, describe_motion
 from lib.legacy.ranks import describe_ranks
 from lib.preprocessing.image import Picture, as_batch

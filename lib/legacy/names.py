@@ -26,6 +26,7 @@ _MOVED = {
     "defaults": "runtime.defaults",
     "descriptors": "encoding.descriptors",
     "drawing": "outputs.drawing",
+    "encoding.boundaries": "legacy.contours",
     "evaluation.run": "evaluation.evaluate",
     "evaluation.scoring": "metrics",
     "export": "outputs.export",
@@ -36,7 +37,7 @@ _MOVED = {
     "inference.out_of_core": "legacy.names",
     "inputs": "preprocessing.network_input",
     "memory": "runtime.memory",
-    "merging": "postprocessing.merging",
+    "merging": "postprocessing.merge_tree",
     "places": "files.places",
     "plots": "outputs.plots",
     "recipe": "training",
@@ -47,7 +48,10 @@ _MOVED = {
     "weights": "files.weights",
 }
 # Names that went to another module than the rest of theirs.
-_SPLIT_OFF = {"contours": {"find_contours": "encoding.boundaries"}}
+_SPLIT_OFF = {
+    "contours": {"find_contours": "legacy.contours"},
+    "merging": {"build_region_graph": "postprocessing.region_graph"},
+}
 _RENAMED = {"load_base_model": "load_model", "load_composite_model": "load_model"}
 
 

@@ -17,7 +17,7 @@ from torch.utils.data import Dataset
 from lib.datasets.base import FileDataset, SegmentedImage, check_image, fingerprint
 from lib.files.weights import LoadedModel
 from lib.outputs.label_sheet import draw_labels
-from lib.postprocessing.merging import MergeSettings
+from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales
 from lib.runtime import ranks
 from lib.runtime.errors import InputError

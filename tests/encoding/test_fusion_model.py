@@ -11,7 +11,7 @@ import lib
 from lib.encoding import tiling
 from lib.interactive import select_object
 from lib.networks import detector
-from lib.postprocessing.merging import merge_graph
+from lib.postprocessing.merge_tree import merge_graph
 from ssn_superpixels import InputError, Segmenter, Tracker
 
 load = cache(Segmenter.from_checkpoint)

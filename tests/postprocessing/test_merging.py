@@ -15,7 +15,8 @@ from lib.postprocessing.connectivity import (
     enforce_count,
     find_components,
 )
-from lib.postprocessing.merging import build_region_graph, merge_graph
+from lib.postprocessing.merge_tree import merge_graph
+from lib.postprocessing.region_graph import build_region_graph
 from lib.runtime.errors import InputError
 
 

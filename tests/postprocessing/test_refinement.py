@@ -12,8 +12,9 @@ from lib.encoding.encoder import choose_factor
 from lib.inference.tracking import Tracker
 from lib.metrics import score_label_maps
 from lib.postprocessing.connectivity import find_components
-from lib.postprocessing.merging import build_region_graph, merge_graph
+from lib.postprocessing.merge_tree import merge_graph
 from lib.postprocessing.refinement import settle_borders
+from lib.postprocessing.region_graph import build_region_graph
 from ssn_superpixels import Segmenter, shipped_weights
 
 PHOTO = np.asarray(Image.fromarray(astronaut()).resize((240, 180)))

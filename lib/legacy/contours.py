@@ -1,4 +1,4 @@
-"""Run the boundary detector."""
+"""The function with which programs for versions 1.5 to 1.8 run the boundary detector."""
 
 import torch
 from torch import Tensor

@@ -1,0 +1,203 @@
+"""Region merging: build a superpixel hierarchy by greedily merging the most similar adjacent regions.
+
+The cost of a merge is Ward's linkage [1]_, the increase in the sum of squared distances between the pixel
+features and the mean of their region. With a boundary map, merges across object boundaries cost more, and
+merges of thin regions cost less. Merging runs on the CPU. Only the pixel features are summed on their device.
+
+References
+----------
+.. [1] Ward, "Hierarchical Grouping to Optimize an Objective Function", JASA 1963.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from lib.postprocessing.connectivity import OUTSIDE, number_by_first
+from lib.postprocessing.merge_cost import _distance_to_most_similar, _distinctness, _merge_costs
+from lib.postprocessing.region_graph import RegionGraph, _unique_pairs
+from lib.runtime.errors import InputError
+
+# The cost of a merge is multiplied by 1 + _FOCUS_WEIGHT * focus. An object in focus that covers an eighth of
+# the image then gets about 25 of 60 superpixels instead of 5.
+_FOCUS_WEIGHT = 100.0
+
+
+@dataclass(frozen=True, eq=False)
+class MergeTree:
+    """Superpixel hierarchy, as returned by `merge_graph`.
+
+    Attributes
+    ----------
+    leaves : ndarray, shape (H, W), int32
+        Regions before any merge, 4-connected and numbered from 0 by first pixel in raster order; -1 outside
+        the mask.
+    merges : ndarray, shape (M, 2), int64
+        The two nodes of each merge, cheapest first. Nodes 0 to n_leaves - 1 are leaves, node n_leaves + m is
+        the result of merge m.
+    costs : ndarray, shape (M,), float64
+        Cost of each merge, never below the cost of an earlier one.
+    """
+
+    leaves: np.ndarray
+    merges: np.ndarray
+    costs: np.ndarray
+
+    @property
+    def n_leaves(self) -> int:
+        """Number of regions before any merge, which is the finest level of the hierarchy."""
+        return int(self.leaves.max()) + 1
+
+    @property
+    def n_pieces(self) -> int:
+        """Number of regions after all merges, which is the number of connected components of the mask."""
+        return self.n_leaves - len(self.merges)
+
+    @property
+    def table(self) -> np.ndarray:
+        """Merges and costs, (M, 3) float64: child, child, cost."""
+        return np.column_stack([self.merges, self.costs])
+
+    def cut(self, n_spixels: int) -> np.ndarray:
+        """Return the label map of exactly `n_spixels` regions.
+
+        The levels are nested: each region is a union of regions of every finer level.
+
+        Returns
+        -------
+        ndarray, shape (H, W), int32
+            4-connected regions, numbered from 0 by first pixel in raster order; -1 outside the mask.
+
+        Raises
+        ------
+        ValueError
+            If `n_spixels` is not between `n_pieces` and `n_leaves`.
+        """
+        return np.append(self.region_of_leaf(n_spixels), np.int32(OUTSIDE))[self.leaves]  # -1 maps to itself
+
+    def region_of_leaf(self, n_spixels: int) -> np.ndarray:
+        """Return the region of `cut(n_spixels)` that each leaf lies in, (n_leaves,) int32."""
+        n_leaves = self.n_leaves
+        if not self.n_pieces <= n_spixels <= n_leaves:
+            raise ValueError(f"n_spixels must lie between {self.n_pieces} and {n_leaves}, got {n_spixels}")
+        done = self.merges[: n_leaves - n_spixels]
+        parent = np.arange(n_leaves + len(done))
+        parent[done] = n_leaves + np.arange(len(done))[:, None]
+        grandparent = parent[parent]
+        while not np.array_equal(parent, grandparent):
+            parent, grandparent = grandparent, grandparent[grandparent]
+        # Leaves are in raster order, so the first leaf of a region holds the first pixel of the region.
+        return number_by_first(parent[:n_leaves])
+
+
+def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
+    """Merge regions until no adjacent regions remain, or until `n_least` regions are left.
+
+    Each round merges all pairs of mutual nearest neighbors, because the order of distant merges does not
+    matter. A merge can create a pair that is cheaper than an earlier merge. The cost of that pair is raised
+    to the cost of the merges that it depends on.
+
+    Merges are ordered by rank before cost. The rank is 0 within a refined superpixel, 1 within an object of
+    the mask constraints, and 2 or 3 across objects.
+
+    Raises an InputError if a mean of the features is not finite.
+    """
+    if not np.isfinite(graph.means).all():
+        raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
+    sizes, means, edges, borders = graph.sizes.copy(), graph.means.copy(), graph.edges, graph.borders
+    if graph.merge_features is not None:
+        means = np.concatenate([means, graph.merge_features], axis=1)
+    n_regions = len(sizes)
+    appearance, embedding, inner_contours = (
+        None if each is None else each.copy()
+        for each in (graph.appearance, graph.embedding, graph.inner_contours)
+    )
+    focus = np.ones(n_regions) if graph.focus is None else 1 + _FOCUS_WEIGHT * graph.focus
+    rank, n_before = 0, 0  # n_before counts the merges of lower ranks
+    height = np.zeros(n_regions)  # cost of the last merge of a region
+    rounds: list[tuple[np.ndarray, ...]] = []  # cost, rank, round, surviving region, absorbed region
+    # Indexing with `take` and `compress` keeps the rows of `edges` contiguous, which halves the total time.
+    while edges.shape[1] > 0:
+        perimeters, weighted_sizes = None, sizes
+        if borders is not None:
+            perimeters = np.maximum(sum(np.bincount(ends, borders[0], n_regions) for ends in edges), 1)
+            if appearance is not None:
+                weighted_sizes = sizes * _distinctness(sizes, perimeters, appearance, edges, graph.settings)
+            if embedding is not None and graph.separation_weight > 0:
+                separation = _distance_to_most_similar(embedding, edges, 1.0)
+                weighted_sizes = weighted_sizes + graph.separation_weight * sizes * separation**4
+        cost, allowed = _merge_costs(sizes, means, edges, borders, perimeters, inner_contours, graph), edges
+        if graph.focus is not None:
+            cost *= np.maximum(*focus.take(edges))
+        if graph.small_size > 0:  # The cost falls with the fourth power of the area; less so in focus.
+            squares = np.minimum(np.square(weighted_sizes / graph.small_size) * focus, 1)
+            cost *= np.square(np.minimum(*squares.take(edges)))
+        if graph.settled is not None or graph.objects is not None:
+            ranks = _rank_merges(graph, edges)
+            if ranks.min() > rank:
+                rank, n_before = ranks.min(), sum(len(costs) for costs, *_ in rounds)
+                height[:] = 0
+            cost, allowed = cost[ranks <= rank], edges.compress(ranks <= rank, axis=1)
+        lowest = cost.min()  # no later merge costs less
+        n_first = sum(np.count_nonzero(costs <= lowest) for costs, ranks, *_ in rounds if ranks[0] == rank)
+        if n_before + n_first >= n_regions - n_least:
+            break
+        merged = _find_mutual_nearest(cost, allowed, n_regions, len(rounds))
+        kept, absorbed = allowed.take(merged, axis=1)
+        height[kept] = np.maximum.reduce([cost[merged], height[kept], height[absorbed]])
+        rounds.append(
+            (height[kept], np.full(len(kept), rank), np.full(len(kept), len(rounds)), kept, absorbed)
+        )
+        total = sizes[kept] + sizes[absorbed]
+        fraction = sizes[absorbed] / total
+        for values in (means, appearance, embedding, inner_contours):
+            if values is not None:
+                values[kept] += fraction[:, None] * (values[absorbed] - values[kept])
+        focus[kept] += fraction * (focus[absorbed] - focus[kept])
+        sizes[kept] = total
+        target = np.arange(n_regions)
+        target[absorbed] = kept
+        edges = target.take(edges)
+        is_edge = edges[0] != edges[1]
+        borders = None if borders is None else borders.compress(is_edge, axis=1)
+        edges, borders = _unique_pairs(edges.compress(is_edge, axis=1), n_regions, borders)
+    if not rounds:
+        return MergeTree(graph.leaves, np.empty((0, 2), np.int64), np.empty(0))
+    cost, ranks, round_idx, kept, absorbed = (np.concatenate(values) for values in zip(*rounds, strict=True))
+    order = np.lexsort([kept, round_idx, cost, ranks])[: n_regions - n_least]  # ties go to the earlier round
+    node_at = list(range(n_regions))  # current tree node of each region
+    children: list[int] = []
+    for node, (one, other) in enumerate(
+        zip(kept[order].tolist(), absorbed[order].tolist(), strict=True), n_regions
+    ):
+        children += node_at[one], node_at[other]
+        node_at[one] = node
+    costs = np.maximum.accumulate(cost[order])
+    return MergeTree(graph.leaves, np.array(children, dtype=np.int64).reshape(-1, 2), costs)
+
+
+def _rank_merges(graph: RegionGraph, edges: np.ndarray) -> np.ndarray:
+    """Return the rank of merging the two regions of each edge, (E,); see `merge_graph`."""
+    ranks = np.zeros(edges.shape[1], np.int64)
+    for weight, whole in ((1, graph.settled), (2, graph.objects)):
+        if whole is not None:
+            ranks += weight * (whole[edges[0]] != whole[edges[1]])
+    return ranks
+
+
+def _find_mutual_nearest(cost: np.ndarray, edges: np.ndarray, n_regions: int, round_idx: int) -> np.ndarray:
+    """Return indices of edges that are the cheapest of both their regions, at most one for each region."""
+    cheapest = np.full(n_regions, np.inf)
+    for ends in edges:
+        np.minimum.at(cheapest, ends, cost)
+    candidates = np.flatnonzero(cost <= np.minimum(*cheapest.take(edges)))
+    edges = edges.take(candidates, axis=1)
+    if np.bincount(edges.ravel()).max(initial=0) <= 1:
+        return candidates
+    # Ties are broken at random in each round. If they were broken by index, a row of equal regions would
+    # merge only one pair per round.
+    priority = np.random.default_rng(round_idx).permutation(len(candidates))
+    first = np.full(n_regions, len(candidates))
+    for ends in edges:
+        np.minimum.at(first, ends, priority)
+    return candidates[priority == np.minimum(*first.take(edges))]
