@@ -1,11 +1,24 @@
-"""The settings of region merging."""
+"""Resolve the settings for one image, from the model, the options, the size of the image and the count."""
 
+import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 
+from lib.preprocessing.image import Picture
 from lib.preprocessing.network_input import largest_with_same_input
+from lib.runtime.pipeline_settings import PipelineSettings
+from model import SuperpixelModel
+
+# The networks were trained on superpixels 9 to 45 pixels wide. If the requested ones are wider than the first
+# number, the image is downsampled until they have the second width. Single pixels matter in small images, so
+# the factor is at most 1.5 times the fourth root of the image area in BSDS500 images. The numbers were chosen
+# on BSDS500 val, also upsampled 2, 4 and 8 times, and on DAVIS frames. With a boundary detector, images of 2
+# megapixels or more are halved as soon as superpixels are wider than the second number. A model that works at
+# half resolution doubles the resulting factor.
+_DOWNSAMPLED_FROM, _DOWNSAMPLED_WIDTH = 90, 45
+_BSDS_PIXELS, _LARGE_PIXELS = 150_000, 2_000_000
 
 
 class MergeSettings(NamedTuple):
@@ -39,3 +52,130 @@ class MergeSettings(NamedTuple):
             float(np.interp(log_count, np.log(sorted(values)), [values[n] for n in sorted(values)]))
             for values in self
         ]
+
+
+class Options(NamedTuple):
+    """The parameters of a `Segmenter` that a `Plan` depends on."""
+
+    merging: MergeSettings
+    n_iter: int
+    pos_scale_dist: float
+    fine_factor: float | None
+    merge_pos_scale: float | None
+    reduce: int | None
+
+
+class Plan(NamedTuple):
+    """All settings for one image. The three stages of the pipeline read them from here."""
+
+    n_spixels: int
+    options: Options  # from which the plan was made
+    pipeline: PipelineSettings
+    is_merged: bool  # False for the clustering of the paper, without region merging
+    factor: int  # by which the image is downsampled
+    with_contours: bool  # True if the boundary map is used
+    n_detector_stages: int | None  # see `ContourNetwork.detect`; a fusion network needs all of them
+    n_fine: int  # fine superpixels, before their number is adapted to `pipeline.fine_width`
+    pos_scale_dist: float
+    merge_pos_scale: float
+    contour_weight: float
+
+
+class _Adjustments(NamedTuple):
+    """Changes to the settings of a model. All but the last two fields multiply the setting of that name."""
+
+    pos_scale_dist: float = 1
+    fine_factor: float = 1
+    merge_pos_scale: float = 1
+    contour_weight: float = 1
+    n_refinement_rounds: float = 1
+    fine_width: float = 1
+    min_fine_factor: float = 1
+    n_detector_stages: int | None = None
+
+
+# These apply if `reduce` downsamples an image more than a half-resolution model would. Upsampling then
+# smooths the boundaries, so the position can count less at the same compactness. The boundary map is blurrier,
+# so it counts less too. Two of the four stages of the detector save a quarter of all time, and cost 0.001 ASA
+# at 200 superpixels. The values were chosen on BSDS500 val at `reduce=4`.
+LOW_RESOLUTION = _Adjustments(
+    pos_scale_dist=0.4,
+    fine_factor=0.5,
+    merge_pos_scale=1.5,
+    contour_weight=0.65,
+    n_refinement_rounds=0.25,
+    fine_width=4 / 3,
+    min_fine_factor=2,
+    n_detector_stages=2,
+)
+
+
+def make_plan(
+    model: SuperpixelModel,
+    options: Options,
+    picture: Picture,
+    n_spixels: int,
+    *,
+    connected: bool = True,
+    max_factor: int | None = None,
+) -> Plan:
+    """Resolve the settings for an image. Superpixels that are not `connected` are not merged."""
+    pipeline, has_detector = model.pipeline, model.contours is not None
+    fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_spixels)
+    is_merged = connected and (options.fine_factor or fine_factor) != 1
+    if options.merge_pos_scale is not None:
+        merge_pos_scale = options.merge_pos_scale
+
+    width = math.sqrt(picture.n_inside / n_spixels)  # of a superpixel
+    usual_factor = choose_factor(pipeline, picture.shape, width, has_detector=has_detector)
+    factor = choose_factor(pipeline, picture.shape, width, options.reduce, has_detector=has_detector)
+    factor = min(factor, max_factor or factor) if is_merged else 1
+    is_low_resolution = 1 < pipeline.downsampling < factor and factor > usual_factor
+    adjust = LOW_RESOLUTION if is_low_resolution else _Adjustments()
+
+    # Rounding the count up lets all requests with the same network input share one oversegmentation.
+    fine_factor = options.fine_factor or max(adjust.fine_factor * fine_factor, adjust.min_fine_factor)
+    n_fine = int(fine_factor * largest_with_same_input(n_spixels)) if is_merged else n_spixels
+    # The features place narrow superpixels better than the detector does.
+    is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
+    return Plan(
+        n_spixels,
+        options,
+        pipeline._replace(
+            fine_width=pipeline.fine_width and adjust.fine_width * pipeline.fine_width,
+            n_refinement_rounds=round(adjust.n_refinement_rounds * pipeline.n_refinement_rounds),
+        ),
+        is_merged=is_merged,
+        factor=factor,
+        with_contours=is_merged and has_detector and is_wide and contour_weight > 0,
+        n_detector_stages=adjust.n_detector_stages,
+        n_fine=n_fine,
+        pos_scale_dist=adjust.pos_scale_dist * options.pos_scale_dist,
+        merge_pos_scale=adjust.merge_pos_scale * merge_pos_scale,
+        contour_weight=adjust.contour_weight * contour_weight,
+    )
+
+
+def choose_factor(
+    settings: PipelineSettings,
+    shape: tuple[int, int],
+    spixel_width: float,
+    wanted: int | None = None,
+    *,
+    has_detector: bool,
+) -> int:
+    """Return the factor by which an image (H, W) is downsampled, or the largest one up to `wanted`."""
+    n_pixels = math.prod(shape)
+    max_factor = max(1, int(spixel_width / settings.min_spixel_width))
+    if wanted is not None:
+        return min(wanted, max_factor)
+    if n_pixels < settings.min_pixels or min(*shape, max_factor) < settings.downsampling:
+        return 1
+    is_large = has_detector and n_pixels >= _LARGE_PIXELS
+    factor = 1
+    if spixel_width >= (_DOWNSAMPLED_WIDTH if is_large else _DOWNSAMPLED_FROM):
+        size_limit = int(1.5 * (n_pixels / _BSDS_PIXELS) ** 0.25)
+        factor = max(1, min(max(2, round(spixel_width / _DOWNSAMPLED_WIDTH)), size_limit))
+    if settings.downsampling == 1:
+        return factor
+    return 2 ** int(math.log2(settings.downsampling * factor))  # `Doubling` needs a power of 2.

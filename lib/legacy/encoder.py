@@ -17,6 +17,7 @@ from lib.encoding.guidance import choose_cell_size, describe_channels
 from lib.encoding.motion import CameraFit, Motion, describe_flow
 from lib.encoding.tiling import compute_in_tiles
 from lib.legacy.ranks import NetworkInput, describe_ranks
+from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.resampling import average_blocks, upsample_cells
@@ -35,16 +36,9 @@ class GatedEncoder(Encoder):
     """The encoder of `lib.legacy.composite.CompositeSSNModel`."""
 
     def _encode(
-        self,
-        picture: Picture,
-        small: Picture,
-        factor: int,
-        n_spixels: int,
-        with_contours: bool,
-        given: Tensor | None,
-        folder: Path | None,
+        self, picture: Picture, small: Picture, plan: Plan, given: Tensor | None, folder: Path | None
     ) -> PixelMaps:
-        settings = self.model.pipeline
+        settings, factor = self.model.pipeline, plan.factor
         with self.stopwatch.stage("conversion"):
             described, motion = self._describe_own(small, factor)
             trust = described.reliability if self.weight > 0 else 0.0
@@ -52,7 +46,7 @@ class GatedEncoder(Encoder):
             others = small if speed is None else replace(small, flow=None)
             guidance = describe_channels(picture, others, factor, settings, weight=self.weight)
         is_guided = trust > 0 or bool(guidance.cues)
-        contours = self._detect(small) if with_contours else None
+        contours = self._detect(small, plan) if plan.with_contours else None
         if contours is not None and trust > 0:
             predicted, trust = self._predict(described, speed, small.rgb, contours)
             guidance = guidance._replace(cues=[*guidance.cues, predicted])
@@ -62,7 +56,7 @@ class GatedEncoder(Encoder):
             residual = upsample_cells(speed.features, speed.factor, small.shape)
 
         def compute_rows(rows: slice) -> Tensor:
-            features = self._run_network(small, n_spixels, described.channels, rows)
+            features = self._run_network(small, plan.n_spixels, described.channels, rows)
             if trust == 0 and residual is None:
                 features = features[:, :n_base]
             features[:, n_base:] *= trust
@@ -73,11 +67,11 @@ class GatedEncoder(Encoder):
 
         features = compute_in_tiles(compute_rows, small.shape, self.model, folder) if given is None else given
         extra_maps = (
-            guidance.contours() if with_contours else None,
+            guidance.contours() if plan.with_contours else None,
             guidance.merge_features(),
             guidance.steps(),
         )
-        return PixelMaps(picture, small, factor, features, contours, *extra_maps, is_guided)
+        return PixelMaps(picture, small, plan, features, contours, *extra_maps, is_guided)
 
     def _raw_channels(self, maps: PixelMaps) -> np.ndarray:
         return self._describe_own(maps.small, maps.factor)[0].channels

@@ -19,9 +19,9 @@ from skimage.segmentation import find_boundaries
 from torch import Tensor
 
 from lib.datasets.base import SegmentedImage, check_image, renumber
-from lib.encoding.encoder import choose_factor
 from lib.encoding.guidance import describe_channels
 from lib.networks.fusion import FusionNetwork
+from lib.plan import choose_factor
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.network_input import InputScales, model_input, rgb_to_lab
 from lib.preprocessing.resampling import fit_extra, resize_flow

@@ -8,9 +8,9 @@ from skimage.data import astronaut
 from skimage.measure import label
 from skimage.segmentation import slic
 
-from lib.encoding.encoder import choose_factor
 from lib.inference.tracking import Tracker
 from lib.metrics import score_label_maps
+from lib.plan import choose_factor
 from lib.postprocessing.connectivity import find_components
 from lib.postprocessing.merge_tree import merge_graph
 from lib.postprocessing.refinement import settle_borders
