@@ -2,7 +2,8 @@
 
 `segmenter.py` runs the method. Read its steps in this order:
 
-1. `preprocessing/` validates, resizes and scales an image and its extra channels.
+1. `preprocessing/` validates, resizes and scales an image and its extra channels; `plan.py` resolves
+   the settings for it.
 2. `encoding/` runs the networks of `model.py`, and returns pixel features and boundary maps.
 3. `oversegmentation.py` clusters the features into fine superpixels, with the iteration in `slic.py`.
 4. `hierarchy.py` merges, refines and upsamples them, with the operations in `postprocessing/`.

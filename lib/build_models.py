@@ -44,8 +44,7 @@ def build_flow_composite(base: LoadedModel, **arguments: Any) -> LoadedModel:
 def build_channel_composite(base: LoadedModel, n_extra_channels: int, **arguments: Any) -> LoadedModel:
     """Build a composite for scalar channels, such as depth, on a trained base model."""
     # The settings were chosen on held-out training images of NYUv2 and OSD.
-    pipeline = base.model.pipeline._replace(guided_small_area=0.22)
-    fusion = {"n_extra_features": 6, "embedding_weight": 150.0, "boundary_weight": 2.0, "pipeline": pipeline}
+    fusion = {"n_extra_features": 6, "embedding_weight": 150.0, "boundary_weight": 2.0}
     return _build_composite(base, fusion, n_extra_channels=n_extra_channels, takes_flow=False, **arguments)
 
 

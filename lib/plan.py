@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from lib.postprocessing.merge_cost import choose_thin_width
 from lib.preprocessing.image import Picture
 from lib.preprocessing.network_input import largest_with_same_input
 from lib.runtime.pipeline_settings import PipelineSettings
@@ -76,37 +77,25 @@ class Plan(NamedTuple):
     with_contours: bool  # True if the boundary map is used
     n_detector_stages: int | None  # see `ContourNetwork.detect`; a fusion network needs all of them
     n_fine: int  # fine superpixels, before their number is adapted to `pipeline.fine_width`
-    pos_scale_dist: float
     merge_pos_scale: float
     contour_weight: float
 
 
-class _Adjustments(NamedTuple):
-    """Changes to the settings of a model. All but the last two fields multiply the setting of that name."""
+class Savings(NamedTuple):
+    """Changes to the settings of a model that trade accuracy for time. The defaults change nothing."""
 
-    pos_scale_dist: float = 1
-    fine_factor: float = 1
-    merge_pos_scale: float = 1
-    contour_weight: float = 1
-    n_refinement_rounds: float = 1
+    fine_factor: float = 1  # The first three fields multiply the setting of the same name.
     fine_width: float = 1
+    n_refinement_rounds: float = 1
     min_fine_factor: float = 1
     n_detector_stages: int | None = None
 
 
 # These apply if `reduce` downsamples an image more than a half-resolution model would. Upsampling then
-# smooths the boundaries, so the position can count less at the same compactness. The boundary map is blurrier,
-# so it counts less too. Two of the four stages of the detector save a quarter of all time, and cost 0.001 ASA
-# at 200 superpixels. The values were chosen on BSDS500 val at `reduce=4`.
-LOW_RESOLUTION = _Adjustments(
-    pos_scale_dist=0.4,
-    fine_factor=0.5,
-    merge_pos_scale=1.5,
-    contour_weight=0.65,
-    n_refinement_rounds=0.25,
-    fine_width=4 / 3,
-    min_fine_factor=2,
-    n_detector_stages=2,
+# smooths the boundaries, so they need less refinement. Two of the four stages of the detector save a quarter
+# of all time, and cost 0.001 ASA at 200 superpixels. The values were chosen on BSDS500 val at `reduce=4`.
+LOW_RESOLUTION = Savings(
+    fine_factor=0.5, fine_width=4 / 3, n_refinement_rounds=0.25, min_fine_factor=2, n_detector_stages=2
 )
 
 
@@ -123,36 +112,36 @@ def make_plan(
     pipeline, has_detector = model.pipeline, model.contours is not None
     fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_spixels)
     is_merged = connected and (options.fine_factor or fine_factor) != 1
-    if options.merge_pos_scale is not None:
-        merge_pos_scale = options.merge_pos_scale
 
     width = math.sqrt(picture.n_inside / n_spixels)  # of a superpixel
     usual_factor = choose_factor(pipeline, picture.shape, width, has_detector=has_detector)
     factor = choose_factor(pipeline, picture.shape, width, options.reduce, has_detector=has_detector)
     factor = min(factor, max_factor or factor) if is_merged else 1
     is_low_resolution = 1 < pipeline.downsampling < factor and factor > usual_factor
-    adjust = LOW_RESOLUTION if is_low_resolution else _Adjustments()
+    savings = LOW_RESOLUTION if is_low_resolution else Savings()
 
     # Rounding the count up lets all requests with the same network input share one oversegmentation.
-    fine_factor = options.fine_factor or max(adjust.fine_factor * fine_factor, adjust.min_fine_factor)
+    fine_factor = options.fine_factor or max(savings.fine_factor * fine_factor, savings.min_fine_factor)
     n_fine = int(fine_factor * largest_with_same_input(n_spixels)) if is_merged else n_spixels
+    pipeline = pipeline._replace(
+        fine_width=pipeline.fine_width and savings.fine_width * pipeline.fine_width,
+        n_refinement_rounds=round(savings.n_refinement_rounds * pipeline.n_refinement_rounds),
+    )
+    if pipeline.downsampling > 1:
+        pipeline = pipeline._replace(thin_width=choose_thin_width((width / factor) ** 2))
     # The features place narrow superpixels better than the detector does.
     is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
     return Plan(
         n_spixels,
         options,
-        pipeline._replace(
-            fine_width=pipeline.fine_width and adjust.fine_width * pipeline.fine_width,
-            n_refinement_rounds=round(adjust.n_refinement_rounds * pipeline.n_refinement_rounds),
-        ),
+        pipeline,
         is_merged=is_merged,
         factor=factor,
         with_contours=is_merged and has_detector and is_wide and contour_weight > 0,
-        n_detector_stages=adjust.n_detector_stages,
+        n_detector_stages=savings.n_detector_stages,
         n_fine=n_fine,
-        pos_scale_dist=adjust.pos_scale_dist * options.pos_scale_dist,
-        merge_pos_scale=adjust.merge_pos_scale * merge_pos_scale,
-        contour_weight=adjust.contour_weight * contour_weight,
+        merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
+        contour_weight=contour_weight,
     )
 
 

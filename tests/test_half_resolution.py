@@ -47,7 +47,10 @@ def test_the_default_model_is_fast(regions):
 
 
 def test_checkpoints_state_their_resolution():
-    assert load_model("fast").model.pipeline == HALF_RESOLUTION
+    unused = {
+        name: getattr(HALF_RESOLUTION, name) for name in ("thin_width", "small_area", "guided_small_area")
+    }
+    assert load_model("fast").model.pipeline._replace(**unused) == HALF_RESOLUTION
     assert load_model("fast_flow").model.pipeline.downsampling == 2
     assert load_model("contour").model.pipeline == PipelineSettings()
 

@@ -44,7 +44,7 @@ def test_given_fine_factor_is_not_scaled(quarter):
 def test_only_a_lower_resolution_than_usual_changes_the_settings(name, reduce, is_adapted, monkeypatch):
     segmenter = Segmenter.from_checkpoint(name, reduce=reduce)
     labels = segmenter(IMAGE, 30).labels
-    monkeypatch.setattr(plan, "LOW_RESOLUTION", plan.LOW_RESOLUTION._replace(pos_scale_dist=5.0))
+    monkeypatch.setattr(plan, "LOW_RESOLUTION", plan.LOW_RESOLUTION._replace(n_refinement_rounds=0))
     assert (segmenter(IMAGE, 30).labels != labels).any() == is_adapted
 
 

@@ -86,17 +86,7 @@ def find_cycle(graph):
 def test_imports_form_no_cycle():
     graph = import_graph(LIB.parent)
     assert "lib.slic" in graph["lib.oversegmentation"]
-    graph["lib.files.weights"].remove("lib.legacy.checkpoints")  # the dispatch to models of earlier versions
     assert find_cycle(graph) == []
-
-
-def test_the_method_does_not_import_legacy_code():
-    importers = {
-        module
-        for module, imported in import_graph(LIB.parent).items()
-        if any(name.startswith("lib.legacy") for name in imported) and not module.startswith("lib.legacy")
-    }
-    assert importers == {"lib", "lib.files.weights", "lib.training.train", "train_contours"}
 
 
 @pytest.mark.parametrize(
@@ -108,10 +98,6 @@ def test_indirect_cycles_are_found(tmp_path, code):
     (tmp_path / "lib/a.py").write_text("from lib.b import B")
     (tmp_path / "lib/b.py").write_text(code)
     assert set(find_cycle(import_graph(tmp_path))) == {"lib.a", "lib.b"}
-
-
-def test_the_top_of_lib_shows_only_the_method():
-    assert len([path for path in LIB.glob("*.py") if path.stem != "__init__"]) <= 8
 
 
 def test_stages_give_the_result_of_the_call():

@@ -1,7 +1,6 @@
 """The composite model of versions 1.8 and 1.9, with a boundary network and a narrow feature network."""
 
 from dataclasses import dataclass
-from typing import Any
 
 import torch.nn.functional as F
 from torch import Tensor
@@ -51,9 +50,3 @@ class CompositeSSNModel(ReferenceComposite):
             padding_mode=self.padding_mode,
             resizes_last=self.resizes_last,
         )
-
-    def build_tasks(self, *arguments: Any) -> dict[str, Any]:
-        """Return the tasks of a resumed training run; see `lib.training.tasks.build_tasks`."""
-        from lib.legacy.tasks import build_gated_tasks  # Inference does not load the training code.
-
-        return build_gated_tasks(self, *arguments)

@@ -1,26 +1,20 @@
-"""Region merging: build a superpixel hierarchy by greedily merging the most similar adjacent regions.
+"""Region merging: build a superpixel hierarchy by greedily merging the cheapest pair of adjacent regions."""
 
-The cost of a merge is Ward's linkage [1]_, the increase in the sum of squared distances between the pixel
-features and the mean of their region. With a boundary map, merges across object boundaries cost more, and
-merges of thin regions cost less. Merging runs on the CPU. Only the pixel features are summed on their device.
-
-References
-----------
-.. [1] Ward, "Hierarchical Grouping to Optimize an Objective Function", JASA 1963.
-"""
-
+from copy import copy
 from dataclasses import dataclass
 
 import numpy as np
 
 from lib.postprocessing.connectivity import OUTSIDE, number_by_first
-from lib.postprocessing.merge_cost import _distance_to_most_similar, _distinctness, _merge_costs
-from lib.postprocessing.region_graph import RegionGraph, _unique_pairs
+from lib.postprocessing.merge_cost import merge_cost, ward_cost
+from lib.postprocessing.region_graph import RegionGraph, combine_edges
 from lib.runtime.errors import InputError
 
 # The cost of a merge is multiplied by 1 + _FOCUS_WEIGHT * focus. An object in focus that covers an eighth of
 # the image then gets about 25 of 60 superpixels instead of 5.
 _FOCUS_WEIGHT = 100.0
+
+_AVERAGED = ("means", "tracked_means", "focus")  # fields of the graph that a merge averages
 
 
 @dataclass(frozen=True, eq=False)
@@ -104,63 +98,34 @@ def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
     """
     if not np.isfinite(graph.means).all():
         raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
-    sizes, means, edges, borders = graph.sizes.copy(), graph.means.copy(), graph.edges, graph.borders
-    if graph.merge_features is not None:
-        means = np.concatenate([means, graph.merge_features], axis=1)
-    n_regions = len(sizes)
-    appearance, embedding, inner_contours = (
-        None if each is None else each.copy()
-        for each in (graph.appearance, graph.embedding, graph.inner_contours)
-    )
-    focus = np.ones(n_regions) if graph.focus is None else 1 + _FOCUS_WEIGHT * graph.focus
+    compute_cost = ward_cost if graph.settings.downsampling == 1 or graph.borders is None else merge_cost
+    graph = graph._replace(**{name: copy(getattr(graph, name)) for name in ("sizes", *_AVERAGED)})
+    n_regions = len(graph.sizes)
     rank, n_before = 0, 0  # n_before counts the merges of lower ranks
     height = np.zeros(n_regions)  # cost of the last merge of a region
     rounds: list[tuple[np.ndarray, ...]] = []  # cost, rank, round, surviving region, absorbed region
     # Indexing with `take` and `compress` keeps the rows of `edges` contiguous, which halves the total time.
-    while edges.shape[1] > 0:
-        perimeters, weighted_sizes = None, sizes
-        if borders is not None:
-            perimeters = np.maximum(sum(np.bincount(ends, borders[0], n_regions) for ends in edges), 1)
-            if appearance is not None:
-                weighted_sizes = sizes * _distinctness(sizes, perimeters, appearance, edges, graph.settings)
-            if embedding is not None and graph.separation_weight > 0:
-                separation = _distance_to_most_similar(embedding, edges, 1.0)
-                weighted_sizes = weighted_sizes + graph.separation_weight * sizes * separation**4
-        cost, allowed = _merge_costs(sizes, means, edges, borders, perimeters, inner_contours, graph), edges
+    while graph.edges.shape[1] > 0:
+        cost, edges = compute_cost(graph), graph.edges
         if graph.focus is not None:
-            cost *= np.maximum(*focus.take(edges))
-        if graph.small_size > 0:  # The cost falls with the fourth power of the area; less so in focus.
-            squares = np.minimum(np.square(weighted_sizes / graph.small_size) * focus, 1)
-            cost *= np.square(np.minimum(*squares.take(edges)))
+            cost *= 1 + _FOCUS_WEIGHT * np.maximum(*graph.focus.take(edges))
         if graph.settled is not None or graph.objects is not None:
             ranks = _rank_merges(graph, edges)
             if ranks.min() > rank:
                 rank, n_before = ranks.min(), sum(len(costs) for costs, *_ in rounds)
                 height[:] = 0
-            cost, allowed = cost[ranks <= rank], edges.compress(ranks <= rank, axis=1)
+            cost, edges = cost[ranks <= rank], edges.compress(ranks <= rank, axis=1)
         lowest = cost.min()  # no later merge costs less
         n_first = sum(np.count_nonzero(costs <= lowest) for costs, ranks, *_ in rounds if ranks[0] == rank)
         if n_before + n_first >= n_regions - n_least:
             break
-        merged = _find_mutual_nearest(cost, allowed, n_regions, len(rounds))
-        kept, absorbed = allowed.take(merged, axis=1)
+        merged = _find_mutual_nearest(cost, edges, n_regions, len(rounds))
+        kept, absorbed = edges.take(merged, axis=1)
         height[kept] = np.maximum.reduce([cost[merged], height[kept], height[absorbed]])
         rounds.append(
             (height[kept], np.full(len(kept), rank), np.full(len(kept), len(rounds)), kept, absorbed)
         )
-        total = sizes[kept] + sizes[absorbed]
-        fraction = sizes[absorbed] / total
-        for values in (means, appearance, embedding, inner_contours):
-            if values is not None:
-                values[kept] += fraction[:, None] * (values[absorbed] - values[kept])
-        focus[kept] += fraction * (focus[absorbed] - focus[kept])
-        sizes[kept] = total
-        target = np.arange(n_regions)
-        target[absorbed] = kept
-        edges = target.take(edges)
-        is_edge = edges[0] != edges[1]
-        borders = None if borders is None else borders.compress(is_edge, axis=1)
-        edges, borders = _unique_pairs(edges.compress(is_edge, axis=1), n_regions, borders)
+        graph = _contract(graph, kept, absorbed)
     if not rounds:
         return MergeTree(graph.leaves, np.empty((0, 2), np.int64), np.empty(0))
     cost, ranks, round_idx, kept, absorbed = (np.concatenate(values) for values in zip(*rounds, strict=True))
@@ -174,6 +139,23 @@ def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
         node_at[one] = node
     costs = np.maximum.accumulate(cost[order])
     return MergeTree(graph.leaves, np.array(children, dtype=np.int64).reshape(-1, 2), costs)
+
+
+def _contract(graph: RegionGraph, kept: np.ndarray, absorbed: np.ndarray) -> RegionGraph:
+    """Merge pairs of regions. Their sizes and means change in place, and all regions keep their index."""
+    sizes = graph.sizes
+    sizes[kept] += sizes[absorbed]
+    fraction = sizes[absorbed] / sizes[kept]
+    for values in (getattr(graph, name) for name in _AVERAGED):
+        if values is not None:
+            values[kept] += (fraction * (values[absorbed] - values[kept]).T).T
+    target = np.arange(len(sizes))
+    target[absorbed] = kept
+    edges = target.take(graph.edges)
+    is_edge = edges[0] != edges[1]
+    borders = None if graph.borders is None else graph.borders.compress(is_edge, axis=1)
+    edges, borders = combine_edges(edges.compress(is_edge, axis=1), len(sizes), borders)
+    return graph._replace(edges=edges, borders=borders)
 
 
 def _rank_merges(graph: RegionGraph, edges: np.ndarray) -> np.ndarray:

@@ -1,7 +1,4 @@
-"""The region adjacency graph: connected regions, their mean features, and the boundaries between them.
-
-The graph is on the CPU. Only the pixel features are summed on their device.
-"""
+"""The region adjacency graph: connected regions, their mean features, and the boundaries between them."""
 
 from typing import NamedTuple
 
@@ -24,7 +21,7 @@ from lib.runtime.device import to_device
 from lib.runtime.pipeline_settings import PipelineSettings
 
 _MAX_FLOAT32_PIXELS = 2**16  # most pixels that are summed in float32; beyond that, the error exceeds 1e-3
-BOUNDARY_OFFSET = 0.05
+BOUNDARY_OFFSET = 0.05  # is added to the boundary map, so that its geometric mean is never 0
 
 
 class RegionGraph(NamedTuple):
@@ -32,33 +29,44 @@ class RegionGraph(NamedTuple):
 
     leaves: np.ndarray  # (H, W), int32: 4-connected, numbered by first pixel; -1 outside the mask
     sizes: np.ndarray  # (n_regions,), float64, pixels
-    means: np.ndarray  # (n_regions, C), float64: mean features
+    # (n_regions, C + K), float64: mean pixel features, then features that count only in the cost of a merge
+    means: np.ndarray
     edges: np.ndarray  # (2, E), int64: pairs of adjacent regions, the smaller index first
     # (2 or 3, E), float64: length of each shared boundary, and the sum of log(0.05 + boundary map) along it.
     # With extra channels, a third row has that sum for interactive segmentation. None without a boundary map.
     borders: np.ndarray | None = None
+    position: slice = slice(18, 20)  # channels of `means`; the color is in the three channels before them
+    settings: PipelineSettings = PipelineSettings()  # as resolved for this image
     contour_weight: float = 1.0  # see `MergeSettings`
     objects: np.ndarray | None = None  # (n_regions,), int32: component of the mask constraints
     settled: np.ndarray | None = None  # (n_regions,), int32: superpixel after boundary refinement
     focus: np.ndarray | None = None  # (n_regions,), float64, 0 to 1: high values keep more regions
-    # (n_regions, K), float64: mean features that count in the cost of a merge, but not in boundary refinement
-    merge_features: np.ndarray | None = None
+    # (n_regions, T, C + K), float64: in a video, weighted means of this frame and of the tracks. They replace
+    # `means` in the cost of a merge.
+    tracked_means: np.ndarray | None = None
+    # (n_regions, D), float64: mean output of a fusion network, in which different objects are about 1 apart
+    embedding: np.ndarray | None = None
     contours: np.ndarray | None = None  # (H, W), float32: boundary map of the image
     extra_contours: np.ndarray | None = None  # (H, W), float32: boundary map of the extra channels
     features: np.ndarray | None = None  # (H, W, C), float32: pixel features; None without a boundary map
-    settings: PipelineSettings = PipelineSettings()
-    small_size: float = 0.0  # pixels; smaller regions merge much more cheaply, unless they are distinct
-    # (n_regions, 3 + K), float64: mean CIELAB color, and extra channels on the same scale. A small region is
-    # distinct if it differs from all its neighbors in these values.
-    appearance: np.ndarray | None = None
-    # (n_regions, E), float64: mean output of a fusion network, in which different objects are about 1 apart
-    embedding: np.ndarray | None = None
-    # A small region that the embedding separates from all its neighbors adds this multiple to its area.
-    separation_weight: float = 0.0
-    click_contours: np.ndarray | None = None  # (H, W), float32: replaces `extra_contours` for clicks
-    # (n_regions, 1), float64: mean of `extra_contours` in each region. It is high in the thin parts of an
-    # object and where a network is unsure about the outline. Such regions merge later.
-    inner_contours: np.ndarray | None = None
+
+    def squared_differences(self) -> np.ndarray:
+        """Return the squared difference of each mean feature across each edge, (E, C + K)."""
+        means = self.means[:, None] if self.tracked_means is None else self.tracked_means
+        differences = means.take(self.edges[0], axis=0)
+        differences -= means.take(self.edges[1], axis=0)
+        return np.einsum("etc,etc->ec", differences, differences)
+
+    def boundary_strengths(self) -> np.ndarray:
+        """Return the geometric mean of 0.05 + the boundary map along each edge, (E,)."""
+        assert self.borders is not None
+        return np.exp(self.borders[1] / self.borders[0])
+
+    def thinner_widths(self) -> np.ndarray:
+        """Return the width, 2 area / perimeter, of the thinner region of each edge, (E,)."""
+        assert self.borders is not None
+        perimeters = sum(np.bincount(ends, self.borders[0], len(self.sizes)) for ends in self.edges)
+        return np.minimum(*(2 * self.sizes / np.maximum(perimeters, 1)).take(self.edges))
 
 
 def build_region_graph(
@@ -68,7 +76,6 @@ def build_region_graph(
     *,
     sample_step: int = 1,
     extra_contours: np.ndarray | None = None,
-    click_contours: np.ndarray | None = None,
     merge_features: np.ndarray | None = None,
 ) -> RegionGraph:
     """Build the region adjacency graph of a label map.
@@ -86,27 +93,19 @@ def build_region_graph(
     extra_contours : ndarray, shape (H, W), float32, optional
         Boundary map that is added to `contours` in the cost of a merge. It is too blurred to be used in
         boundary refinement.
-    click_contours : ndarray, shape (H, W), float32, optional
-        Boundary map that replaces `extra_contours` in interactive segmentation.
     merge_features : ndarray, shape (H, W, K), float32, optional
         Features that count only in the cost of a merge.
     """
     sizes = np.bincount(leaves.ravel() - OUTSIDE)[1:].astype(np.float64)
     means = average_regions(leaves, sizes, features, sample_step)
-    edges, borders = _find_edges(leaves, len(sizes), contours, extra_contours, click_contours)
-    graph = RegionGraph(leaves, sizes, means, edges, borders)
     if merge_features is not None:
         values = torch.from_numpy(merge_features).movedim(-1, 0)
-        graph = graph._replace(merge_features=average_regions(leaves, sizes, values, sample_step))
+        means = np.hstack([means, average_regions(leaves, sizes, values, sample_step)])
+    graph = RegionGraph(leaves, sizes, means, *_find_edges(leaves, len(sizes), contours, extra_contours))
     if contours is None:
         return graph
     pixel_features = features.movedim(0, -1).cpu().numpy()
-    return graph._replace(
-        contours=contours,
-        extra_contours=extra_contours,
-        click_contours=click_contours,
-        features=pixel_features,
-    )
+    return graph._replace(contours=contours, extra_contours=extra_contours, features=pixel_features)
 
 
 def average_regions(leaves: np.ndarray, sizes: np.ndarray, features: Tensor, sample_step: int) -> np.ndarray:
@@ -153,9 +152,7 @@ def rebuild_graph(
         )
     order = order_by_first(components)
     leaves, old = number_by_first(components, order), old[order]
-    edges, borders = _find_edges(
-        leaves, len(old), graph.contours, graph.extra_contours, graph.click_contours, factor
-    )
+    edges, borders = _find_edges(leaves, len(old), graph.contours, graph.extra_contours, factor)
 
     def reorder(values: np.ndarray | None) -> np.ndarray | None:
         """Give each new region the values of the old region that it came from."""
@@ -170,11 +167,8 @@ def rebuild_graph(
         objects=None if object_of is None else object_of[order],
         settled=reorder(settled),
         focus=reorder(graph.focus),
-        merge_features=reorder(graph.merge_features),
-        small_size=graph.small_size * factor**2,
-        appearance=reorder(graph.appearance),
+        tracked_means=reorder(graph.tracked_means),
         embedding=reorder(graph.embedding),
-        inner_contours=reorder(graph.inner_contours),
     )
 
 
@@ -182,8 +176,7 @@ def _find_edges(
     leaves: np.ndarray,
     n_regions: int,
     contours: np.ndarray | None,
-    extra_contours: np.ndarray | None = None,
-    click_contours: np.ndarray | None = None,
+    extra_contours: np.ndarray | None,
     factor: int = 1,
 ) -> tuple[np.ndarray, np.ndarray | None]:
     """Return the `edges` and `borders` of a `RegionGraph`, given boundary maps downsampled by `factor`."""
@@ -198,14 +191,13 @@ def _find_edges(
         if extra_contours is not None:
             # Clicks need probabilities. At larger values, they would leave out the rim of an object.
             extra = extra_contours.take(indices)
-            for_clicks = extra if click_contours is None else click_contours.take(indices)
-            maps = [maps[0] + extra, maps[0] + for_clicks / (1 + for_clicks)]
+            maps = [maps[0] + extra, maps[0] + extra / (1 + extra)]
         logarithms = [np.log(BOUNDARY_OFFSET + np.maximum(*strengths)) for strengths in maps]
         borders = np.stack([np.ones(sides.shape[1]), *logarithms])
-    return _unique_pairs(leaves.take(sides), n_regions, borders)
+    return combine_edges(leaves.take(sides), n_regions, borders)
 
 
-def _unique_pairs(
+def combine_edges(
     pairs: np.ndarray, n_regions: int, borders: np.ndarray | None
 ) -> tuple[np.ndarray, np.ndarray | None]:
     """Sort the pairs (2, n), put the smaller index first, and combine duplicates by summing `borders`."""
@@ -223,8 +215,3 @@ def _unique_pairs(
     keys = keys.take(starts)
     lower = keys // n_regions
     return np.stack([lower, keys - lower * n_regions]), borders
-
-
-def focus_on_map(graph: RegionGraph, focus: np.ndarray) -> np.ndarray:
-    """Average a map (H, W) in each region, (n_regions,)."""
-    return np.bincount(graph.leaves.ravel() - OUTSIDE, focus.ravel())[1:] / graph.sizes

@@ -30,10 +30,8 @@ class PipelineSettings(NamedTuple):
     min_dissolved_width : float
         No fragment is dissolved if the requested superpixels are narrower than this.
     thin_width : float
-        The cost of merging a narrower region falls in proportion to its width.
-    small_area : float
-        The cost of merging a region below this fraction of the mean superpixel area falls steeply. Higher
-        values leave fewer tiny superpixels, but lose more small objects.
+        The cost of merging a narrower region falls with its width. Models that work at half resolution derive
+        this width from the area of the superpixels instead.
     n_refinement_rounds : int
         Rounds of boundary refinement. Each round moves a boundary by at most one pixel.
     click_color_weight : float
@@ -43,11 +41,10 @@ class PipelineSettings(NamedTuple):
         if the total conductance to the neighbors is below this value, as it is behind strong boundaries.
     n_click_iterations : int
         Number of mean-field updates of the color models and of that pull, for each click.
-    guided_small_area : float
-        Replaces `small_area` if extra channels guide the superpixels.
     max_extra_boundary : float
         The boundary map of the extra channels is clipped at this value; the RGB boundary map is at most 1.
-        Higher values favor the objects that the channels show, but line them with thin superpixels.
+        Higher values favor the objects that the channels show, but line them with thin superpixels. A
+        fusion model limits the value to 1.
     step_weight, step_edge_weight : float
         Weights of the steps of scalar channels, as a pixel feature and in the boundary map.
     normal_weight : float
@@ -58,6 +55,8 @@ class PipelineSettings(NamedTuple):
         Only composites of versions 1.8 and 1.9 use these settings. The first three weight the outputs of
         their boundary network. The outputs for flow count fully if the mean probability on the predicted
         boundaries reaches `full_confidence`.
+    small_area, guided_small_area : float
+        These have no effect. They are accepted so that earlier checkpoints and programs keep working.
     """
 
     # The settings for RGB were chosen on BSDS500 val, and those of clicks also on DAVIS train and val.
@@ -97,11 +96,8 @@ HALF_RESOLUTION = PipelineSettings(
     fine_width=6.0,
     dissolves_only_lines=True,
     min_dissolved_width=11.0,
-    thin_width=2.5,
-    small_area=0.14,
     n_refinement_rounds=18,
     click_color_weight=0.85,
     click_vote_offset=0.02,
     n_click_iterations=10,
-    guided_small_area=0.14,
 )

@@ -118,17 +118,6 @@ def test_merges_cross_contours_last():
     assert across[0, ::8].tolist() == [0, 0, 1, 1]
 
 
-@pytest.mark.parametrize(("on_boundary", "expected"), [(1, [0, 1, 2, 2]), (2, [0, 0, 1, 2])])
-def test_a_small_region_on_a_predicted_boundary_merges_later(on_boundary, expected):
-    widths = [12, 6, 6, 12]
-    leaves = np.arange(4, dtype=np.int32).repeat(widths)[None].repeat(8, axis=0)
-    values = torch.tensor([0.0, 1, 11, 12])  # Each narrow region resembles its wide neighbor.
-    features = values[leaves][None]
-    graph = build_region_graph(leaves, features, np.zeros(leaves.shape, np.float32))
-    graph = graph._replace(inner_contours=np.eye(4)[:, [on_boundary]])
-    assert merge_graph(graph).region_of_leaf(3).tolist() == expected
-
-
 def test_costs_never_fall():
     tree = build_merge_tree(torch.tensor([[0, 1, 2]]), torch.tensor([[[0.0, 10, 0]]]))
     # {0} and {10}: 1 / 2 * 10^2. The merge with the other {0}, 2 / 3 * 5^2, is cheaper but needs the first.
