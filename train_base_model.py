@@ -13,6 +13,7 @@ from lib import cli
 from lib.cli.datasets import hold_out, open_training_sets
 from lib.cli.training import (
     add_training_args,
+    choose_length,
     describe_recipes,
     parse_training_args,
     train_as_given,
@@ -35,6 +36,7 @@ from lib.training.recipe import CountRange
 logger = logging.getLogger(__name__)
 
 N_SYNTHETIC_IMAGES = 100
+MIN_ADAPT_STEPS = 600
 TRAINING_SPLITS = ("train", "val")  # of BSDS500; test is for reporting
 
 # docs/training.md has their cost. The network starts from channels of its teacher, and imitates it: 16
@@ -77,6 +79,23 @@ RECIPES = {
     "cpu": _CPU,
     "gpu": {**_CPU, "batchsize": 32},
     "small": _SMALL,
+    # The fusion network learns the objects of a domain on top of a frozen base. The values were chosen on
+    # held-out training images of aerial, histology, nuclei and retina datasets.
+    "adapt": {
+        "init_weights": DEFAULT_BASE_WEIGHTS,
+        "crop_size": 192,
+        "vertical_flips": True,
+        "quarter_turns": True,
+        "batchsize": 8,
+        "lr": 1e-2,
+        "warmup_share": 0.02,
+        "train_iter": None,  # see `choose_length`
+        "test_interval": None,
+        "log_interval": 50,
+        "val_nspix": 100,
+        "val_niter": None,
+        "nworkers": 0,  # On a CPU, worker processes would only take cores away from the network.
+    },
     "finetune": {
         "init_weights": DEFAULT_BASE_WEIGHTS,
         "hold_out": "auto",
@@ -93,7 +112,7 @@ RECIPES = {
 
 EXAMPLES = (
     "python %(prog)s --bsds_root BSR --recipe cpu",
-    "python %(prog)s --data_root data --recipe finetune --out_dir log_data",
+    "python %(prog)s --data_root data --recipe adapt --out_dir log_data",
 )
 MAIN_OPTIONS = ("recipe", "out_dir", "train_iter", "batchsize", "resume", "device")
 
@@ -221,6 +240,8 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
     if cli.uses_davis(args):
         validation_sets["davis"] = cli.open_dataset(args, "davis2017_root", args.davis_split)
 
+    choose_length(args, len(train_set), MIN_ADAPT_STEPS)
+
     torch.manual_seed(args.seed)
     is_new = not resume and not args.init_weights
     start, teacher = build_models(args, train_set) if is_new else load_models(args, resume)
@@ -233,6 +254,11 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
     scales = cli.choose_scales(start.scales, args)
     args.n_mid_channels = start.model.config()["n_mid_channels"]  # stored in checkpoints
     args.color_scale, args.pos_scale = scales.color_scale, scales.pos_scale  # stored in checkpoints
+    is_adapting = args.recipe == "adapt"
+    if is_adapting and not start.model.is_adapted:
+        if start.model.contours is None:
+            raise InputError(f"--recipe adapt needs a boundary detector, which {args.init_weights} lacks")
+        start = lib.build_adapted_model(start)
     has_start = bool(args.init_weights) and Path(args.init_weights).exists()  # a resumed run may lack it
     return train_as_given(
         args,
@@ -244,7 +270,7 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
         device=device,
         teacher=teacher and teacher.model,
         reference=lib.load_model(args.init_weights).model if has_start else None,
-        is_trained=has_start and not resume,
+        is_trained=has_start and not resume and not is_adapting,
     )
 
 
@@ -304,6 +330,8 @@ def load_base_network(args: argparse.Namespace, option: str, **settings: object)
     if str(path) == NO_NETWORK:
         raise InputError(f"--{option} {NO_NETWORK}: expected a checkpoint")
     loaded = lib.load_model(path, kind=BASE, n_learned_features=args.deepfdim)
+    if loaded.model.is_adapted and (option, args.recipe) != ("init_weights", "adapt"):
+        raise InputError(f"--{option} {path} is an adapted model, which only --recipe adapt can continue")
     for name, ours in settings.items():
         theirs = getattr(loaded.model, name)
         if ours not in (None, theirs):

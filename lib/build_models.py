@@ -9,6 +9,7 @@ from lib.files.weights import LoadedModel
 from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.defaults import (
+    BASE,
     DEFAULT_N_EXTRA_FEATURES,
     DEFAULT_OPTFLOW_SCALE,
     N_FLOW_CHANNELS,
@@ -16,7 +17,7 @@ from lib.runtime.defaults import (
 )
 from lib.runtime.errors import InputError
 from lib.runtime.pipeline_settings import HALF_RESOLUTION
-from model import CompositeSSNModel, SSNModel
+from model import CompositeSSNModel, FusionSSNModel, SSNModel
 
 
 def build_paper_model(**arguments: Any) -> LoadedModel:
@@ -48,12 +49,19 @@ def build_channel_composite(base: LoadedModel, n_extra_channels: int, **argument
     return _build_composite(base, fusion, n_extra_channels=n_extra_channels, takes_flow=False, **arguments)
 
 
+def build_adapted_model(base: LoadedModel, **arguments: Any) -> LoadedModel:
+    """Add a fusion network that takes RGB alone to a trained base model with a boundary detector."""
+    # The settings were chosen on held-out training images of aerial, histology, nuclei and retina datasets.
+    fusion = {"n_extra_features": 6, "embedding_weight": 100.0, "boundary_weight": 4.0}
+    return base._replace(model=FusionSSNModel.on_top_of(base.model, n_extra_channels=0, **fusion | arguments))
+
+
 def _build_composite(base: LoadedModel, fusion: dict[str, Any], **arguments: Any) -> LoadedModel:
     """Add a fusion network to a base with a boundary detector, and a second feature network to any other."""
-    if not isinstance(base.model, SSNModel):
+    if base.kind != BASE:
         raise InputError("must be a base model with a network", parameter="base_model_weights")
-    if base.model.with_contours:  # Descriptors have no unit, so they need no scale.
-        settings, extra_scale = fusion, 1.0
+    if base.model.with_contours:  # Descriptors have no unit. An adapted base supplies its own settings.
+        settings, extra_scale = {} if base.model.is_adapted else fusion, 1.0
     else:
         settings, extra_scale = {"n_extra_features": DEFAULT_N_EXTRA_FEATURES}, DEFAULT_OPTFLOW_SCALE
     model = CompositeSSNModel.on_top_of(base.model, **settings | arguments)

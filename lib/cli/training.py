@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 AUTO = "auto"  # value of --resume: find the last checkpoint
 FOLDER_RECIPE = "folder"  # used for --data_root if a script has it
 
+_STEPS_PER_IMAGE, _MAX_STEPS = 9, 3000  # of recipes that leave the length of a run open
 _MIN_LOG_LINES = 10  # A shortened recipe logs at least this often.
 
 # These options may change when a run is resumed. With a new --train_iter or --lr, the learning rate continues
@@ -187,6 +188,14 @@ def _scale_recipe(args: argparse.Namespace, recipe: Mapping[str, Any], explicit:
         args.log_interval = min(args.log_interval, math.ceil(args.train_iter / _MIN_LOG_LINES))
 
 
+def choose_length(args: argparse.Namespace, n_images: int, min_steps: int) -> None:
+    """Set the numbers of steps that a recipe leaves open."""
+    if args.train_iter is None:
+        args.train_iter = min(max(min_steps, _STEPS_PER_IMAGE * n_images), _MAX_STEPS)
+    if args.test_interval is None:
+        args.test_interval = math.ceil(args.train_iter / 3)
+
+
 def train_as_given(
     args: argparse.Namespace, start: lib.LoadedModel, resume: Path | None, **others: Any
 ) -> lib.Training:
@@ -237,7 +246,7 @@ def train_as_given(
             **others,
         )
     if training.has_ended():
-        logger.log(RESULT, "%s", advise(args, training, others["train_set"]))
+        logger.log(RESULT, "%s", advise(args, training))
     return training
 
 

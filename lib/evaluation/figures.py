@@ -1,7 +1,9 @@
 """Figures of an evaluation: metrics against the number of superpixels, and the worst and best images."""
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -80,6 +82,19 @@ def write_sheets(out_dir: Path, each: EvaluationSet, methods: Sequence[Method], 
         )
         file = out_dir / PICTURES / f"{each.file_name}_extremes_{method.name}.png"
         save_figure(draw_sheet(sheet, title), file)
+
+
+def write_comparison(path: Path, dataset: Any, methods: Mapping[str, Method], n_spixels: int) -> None:
+    """Draw a few images with their ground truth, and with the superpixels of each method in a row below."""
+    sheet: dict[str, dict[str, np.ndarray]] = {name: {} for name in ("ground truth", *methods)}
+    for idx in range(0, len(dataset), math.ceil(len(dataset) / _N_SHEET_IMAGES)):
+        image = check_image(dataset[idx])
+        sheet["ground truth"][image.name] = draw_boundaries(image.image_rgb, image.annotations[0], width=1)
+        for name, method in methods.items():
+            (labels,) = method.segment(image, [Setting(n_spixels, method.pos_scales[0])])
+            sheet[name][image.name] = draw_leaks(image.image_rgb, labels, image.annotations[0])
+    path.parent.mkdir(exist_ok=True)
+    save_figure(draw_sheet(sheet, f"{n_spixels} superpixels; red pixels get a wrong label"), path)
 
 
 def draw_leaks(image_rgb: np.ndarray, labels: np.ndarray, gt_labels: np.ndarray) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""The network that a composite model on a base with a boundary detector has for its extra channels."""
+"""The network that fuses extra channels with a frozen base model, or adapts that model to a domain."""
 
 from itertools import pairwise
 
@@ -81,3 +81,17 @@ class FusionNetwork(nn.Module):
             x = up(skip + upsample_cropped(lateral(x), skip))
         x = self.from_pixels(pixels).add_(upsample_cropped(self.from_context(x), pixels))
         return self.output_conv(x.relu_())
+
+
+@torch.no_grad()
+def copy_with_new_inputs(network: nn.Module, source: nn.Module) -> None:
+    """Copy the weights of a fusion network that takes no descriptors, so that `network` has the same output.
+
+    In each layer that takes them, the descriptors must be the first input channels. They get zero weights.
+    """
+    theirs = source.state_dict()
+    for name, weight in network.state_dict().items():
+        if weight.shape == theirs[name].shape:
+            weight.copy_(theirs[name])
+        else:
+            weight.zero_()[:, weight.shape[1] - theirs[name].shape[1] :] = theirs[name]

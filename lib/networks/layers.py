@@ -110,6 +110,8 @@ def resize_like(scale: Tensor, x: Tensor, window: Window | None) -> Tensor:
         scale = torch.lerp(above, below, fraction)
     if scale.shape[2:] == x.shape[2:]:
         return scale
+    if scale.shape[1] == 0:  # `interpolate` rejects the empty descriptors of an adapted model.
+        return x[:, :0]
     return F.interpolate(scale, size=x.shape[2:], mode="bilinear", align_corners=False)
 
 

@@ -7,6 +7,7 @@ dataset or on the length of the run.
 """
 
 import copy
+import logging
 import math
 import pickle
 from functools import cached_property
@@ -27,9 +28,12 @@ from lib.preprocessing.network_input import InputScales, model_input, rgb_to_lab
 from lib.preprocessing.resampling import fit_extra, resize_flow
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
+from lib.runtime.ranks import n_ranks
 from lib.training.crops import TrainingCrops, boundary_targets, draw_index, fill_thin_void, flip_and_turn
 from lib.training.recipe import Recipe
 from model import FusionSSNModel
+
+logger = logging.getLogger(__name__)
 
 INPUT_NAMES = ("descriptors", "features", "rgb_contours", "resnet_4", "resnet_8", "resnet_16")
 
@@ -84,9 +88,13 @@ class FusionCrops(TrainingCrops):
         self.pickled_model = pickle.dumps(copy.deepcopy(model).cpu().eval())
         self.scales, self.is_flow = scales, bool(model.takes_flow)
         self.still_images = dataset if still_images is None else still_images
-        size = min(self.size, _MAX_SIDE, *check_image(dataset[0]).image_rgb.shape[:2])
+        size = _limit_to_largest_image(min(self.size, _MAX_SIDE), dataset)
         self.size = max(_MIN_CROP_SIZE, size // _ALIGNMENT * _ALIGNMENT)
         self.windows: list[dict[int, Example]] = [{} for _ in range(_N_STREAMS)]
+        n_crops = recipe.n_steps * recipe.batch_size * n_ranks()
+        n_read = min(len(dataset), n_crops, n_crops // _CROPS_PER_EXAMPLE + 2 * _N_STREAMS)
+        advice = "; raise `n_steps` to read more" if n_read < len(dataset) else ""
+        logger.info("the run reads up to %d of %d training images%s", n_read, len(dataset), advice)
 
     @cached_property
     def model(self) -> FusionSSNModel:
@@ -135,7 +143,7 @@ class FusionCrops(TrainingCrops):
         image = self._draw_synthetic(number, rng) if self.is_flow and len(self.still_images) else None
         is_real = image is None
         image = self.draw_image(number) if image is None else image
-        if image.extra is None:
+        if image.extra is None and self.model.n_extra_channels:
             raise InputError(f"{image.name} has no extra channels, but a composite model needs them")
         height, width = image.image_rgb.shape[:2]
         usual_width = math.sqrt(height * width / 200)
@@ -160,9 +168,10 @@ class FusionCrops(TrainingCrops):
         self, image: SegmentedImage, factor: int, n_spixels: int, rng: np.random.Generator
     ) -> tuple[list[np.ndarray], np.ndarray]:
         """Return the inputs of the fusion network for an image that is downsampled, and its labels."""
-        assert image.extra is not None
         model, name = self.model, "flow" if self.is_flow else "extra"
-        channels: dict[str, Any] = {name: fit_extra(image.extra, image.image_rgb.shape[:2], name=image.name)}
+        channels: dict[str, Any] = {}
+        if model.n_extra_channels:
+            channels[name] = fit_extra(image.extra, image.image_rgb.shape[:2], name=image.name)
         picture = Picture(image.image_rgb, **channels)
         small = picture.downsample(factor)
         descriptors = describe_channels(picture, small, factor, model.pipeline, learned=name).descriptors
@@ -205,6 +214,16 @@ class FusionCrops(TrainingCrops):
             silhouette = self.draw_image(number).annotations[0] > 0
             return synthetic_motion.move_camouflaged(still.image_rgb, silhouette, rng)
         return synthetic_motion.move_background(still.image_rgb, rng)
+
+
+def _limit_to_largest_image(size: int, dataset: Any) -> int:
+    """Return a smaller crop size only if no image has that size, because crops would be mostly padding."""
+    largest = 0
+    for idx in range(len(dataset)):
+        largest = max(largest, min(check_image(dataset[idx]).image_rgb.shape[:2]))
+        if largest >= size:
+            return size
+    return largest
 
 
 def augment_motion(descriptors: Tensor, rng: np.random.Generator) -> Tensor:

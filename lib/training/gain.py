@@ -1,6 +1,5 @@
 """The gain of a training run on held-out images or videos, and its statistical significance."""
 
-import itertools
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -11,8 +10,8 @@ from scipy.stats import t
 from lib.evaluation.tables import standard_error
 from lib.metrics.definitions import METRICS
 
-# The baselines, as the log names them: the initial checkpoint of a fine-tuning run, and the base model of a
-# composite without and with the extra channels.
+# The baselines, as the log names them: the initial checkpoint of fine-tuning or adapting, and the base model
+# of a composite without and with the extra channels.
 START, RGB_ALONE, TRAINING_FREE = "the start", "RGB alone", "the training-free mode"
 DEFAULT_MODEL = "the default model"  # the baseline of a base model that is trained from scratch
 
@@ -20,8 +19,6 @@ CONFIDENCE = 0.99  # With 20 validations, 2 % of the runs that gain nothing stil
 
 # Usual standard deviation of what an image gains in ASA or mean IoU, for an estimate before training.
 _USUAL_SPREAD = 0.005
-_MIN_USEFUL_GAIN = 0.002  # A smaller gain is not worth more annotations.
-_LARGE_LOSS = 0.01
 
 
 class Gain(NamedTuple):
@@ -30,28 +27,20 @@ class Gain(NamedTuple):
     mean: float
     error: float  # NaN for a single image
     n_samples: int
+    needs_significance: bool = True  # If False, any positive gain makes a model the better one.
+
+    @property
+    def is_better(self) -> bool:
+        """True if the model is to be preferred to the other one."""
+        return self.is_shown if self.needs_significance else self.mean > 0
 
     @property
     def is_shown(self) -> bool:
         """True if the gain is significant in a one-sided t-test."""
-        return self.n_samples > 1 and self.mean > find_least_gain(self.n_samples, self.spread)
+        return self.mean > find_least_gain(self.n_samples, self.error * math.sqrt(self.n_samples))
 
-    @property
-    def is_clear_loss(self) -> bool:
-        """True if the model lost more than twice the standard error, or so much that no test is needed."""
-        return self.mean < -_LARGE_LOSS or (self.mean < -_MIN_USEFUL_GAIN and self.mean < -2 * self.error)
-
-    @property
-    def spread(self) -> float:
-        """Standard deviation over the samples."""
-        return self.error * math.sqrt(self.n_samples)
-
-    def to_show(self) -> tuple[float, int]:
-        """Return a gain of at least the measured size, and how many samples would make it significant."""
-        spread = self.spread if self.spread > 0 else _USUAL_SPREAD
-        least = find_least_gain(self.n_samples, spread)
-        wanted = max(self.mean, min(_USUAL_SPREAD, least / 2), _MIN_USEFUL_GAIN)
-        return wanted, next(n for n in itertools.count(2) if find_least_gain(n, spread) < wanted)
+    def __str__(self) -> str:
+        return f"{self.mean:+z.4f}" + (f" ± {self.error:.4f}" if self.n_samples > 1 else "")
 
 
 def measure_gain(scores: Sequence[Sequence[float]]) -> Gain:
@@ -82,18 +71,12 @@ def find_least_gain(n_samples: int, spread: float = _USUAL_SPREAD) -> float:
 
 
 def describe_gain(gain: Gain, over: str = START, unit: str = "images", *, metric: str = "asa") -> str:
-    """Describe what training gained in a metric over a baseline, and whether the gain is significant."""
-    symbol = METRICS[metric].symbol
-    if gain.n_samples < 2:
-        reason = describe_power(gain.n_samples)
-        change = f"gained {gain.mean:.4f}" if gain.mean >= 0 else f"lost {-gain.mean:.4f}"
-        return f"not significant: {change} over {over} in {symbol}, but {reason}"
+    """Describe what training gained in a metric over a baseline, with the standard error."""
     where = f"over {over} on {gain.n_samples} held-out {unit}"
-    if gain.is_shown:
-        return f"gained {gain.mean:.4f} {where}: ± {gain.error:.4f} in {symbol}, significant (p < 0.01)"
-    if gain.mean > 0:
-        return f"not significant: gained {gain.mean:.4f} ± {gain.error:.4f} {where}, in {symbol}"
-    return f"no gain: {gain.mean:.4f} ± {gain.error:.4f} {where}, in {symbol}"
+    change = f"{gain} in {METRICS[metric].symbol}"
+    if gain.is_better:
+        return f"gained {gain.mean:.4f} {where}: {change}{', significant (p < 0.01)' * gain.is_shown}"
+    return f"{'not significant' if gain.mean > 0 else 'no gain'}: {change} {where}"
 
 
 def describe_power(n_samples: int, unit: str = "images") -> str:

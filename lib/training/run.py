@@ -30,7 +30,7 @@ from lib.training.gain import RGB_ALONE
 from lib.training.recipe import Recipe, RunSettings
 from lib.training.run_folder import RunFolder
 from lib.training.train import TRAIN_SET, VALIDATION_METRICS, Datasets, Training
-from model import CompositeSSNModel, SuperpixelModel
+from model import SuperpixelModel
 
 logger = logging.getLogger(__name__)
 
@@ -127,7 +127,7 @@ def run_training(
     if is_trained:
         training.validated_step = -1  # The model is then validated before the first step.
         training.reference = reference or copy.deepcopy(model)
-    elif isinstance(model, CompositeSSNModel) and validation_sets:
+    elif model.n_extra_channels and validation_sets:
         training.reference, training.reference_name = reference or model.colour_alone(), RGB_ALONE
     if resume:
         training.restore(resume, fingerprints)

@@ -17,6 +17,7 @@ from lib.runtime.errors import DamagedFileError, InputError
 logger = logging.getLogger(__name__)
 
 BEST_MODEL, LAST_MODEL, LOG = "best_model.pth", "last_model.pth", "log.jsonl"
+BEFORE_AND_AFTER = "pictures/before_after.png"
 
 _NOT_SHOWN = ("step", "score", "images_per_s", "loader_share")
 _N_POINTS = 50  # A longer curve is reduced to this many points, each the median of several log lines.

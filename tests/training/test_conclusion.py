@@ -39,13 +39,13 @@ def test_flow_model_is_compared_with_both_baselines(
     assert list(training.gains) == [RGB_ALONE, TRAINING_FREE]
     assert "checkpoints are compared by mIoU" in caplog.text
     for baseline in training.gains:
-        assert re.search(f"over {baseline} on 2 held-out videos.* in mIoU", caplog.text)
+        assert re.search(f"over {baseline} on 2 held-out videos", caplog.text)
 
     monkeypatch.chdir(tmp_path)
     args = train_optflow_composite_model.build_parser().parse_args([*argv, "--out_dir=log"])
     for gain in (SIGNIFICANT, NEGATIVE):  # The commands use the composite, and its base without training.
         training.gains = {RGB_ALONE: Gain(0.3, 0.01, 8), TRAINING_FREE: gain}
-        script, *options = shlex.split(advise(args, training, []).rpartition(": python ")[2])
+        script, *options = shlex.split(advise(args, training).rpartition(": python ")[2])
         assert Path(script).samefile(segment.__file__)
         caplog.clear()
         segment.main([*options, "--nspix=9", "--out=overlays"])
@@ -59,27 +59,30 @@ def test_every_verdict_names_its_metric(gain):
 
 
 @pytest.mark.parametrize(
-    ("over_rgb", "over_training_free", "expected"),
+    ("over_rgb", "over_training_free", "shown", "ending"),
     [
-        (Gain(0.3, 0.01, 8), SIGNIFICANT, "use log.best_model.pth for this gain"),
         (
+            Gain(0.3, 0.01, 8),
             SIGNIFICANT,
-            UNCERTAIN,
-            "use log.best_model.pth; about .* more held-out .* in mIoU significant: python",
+            "+0.0500 ± 0.0010",
+            "--flow --comp_model_weights log/best_model.pth",
         ),
-        (SIGNIFICANT, Gain(0, 0, 8), "use base.pth with the optical flow, without training: .* --flow"),
-        (SIGNIFICANT, NEGATIVE, "use base.pth with the optical flow, [^:]* below --lr 0.5, or more steps: "),
-        (NEGATIVE, SIGNIFICANT, "use base.pth alone; [^:]* --lr 0.5, or more steps: (?!.*--flow)"),
+        (SIGNIFICANT, UNCERTAIN, "+0.0020 ± 0.0020", "--flow --comp_model_weights log/best_model.pth"),
+        (SIGNIFICANT, NEGATIVE, "-0.0100 ± 0.0020", "--flow --base_model_weights base.pth"),
+        (NEGATIVE, SIGNIFICANT, "-0.0100 ± 0.0020", "cat.jpg --base_model_weights base.pth"),
     ],
 )
-def test_the_stronger_baseline_decides_the_advice(over_rgb, over_training_free, expected):
+def test_the_last_line_has_the_gain_and_the_better_model(over_rgb, over_training_free, shown, ending):
+    gains = {RGB_ALONE: over_rgb, TRAINING_FREE: over_training_free}
     training = SimpleNamespace(
         model=SimpleNamespace(n_extra_channels=4),
-        gains={RGB_ALONE: over_rgb, TRAINING_FREE: over_training_free},
+        gains={name: gain._replace(needs_significance=False) for name, gain in gains.items()},
         metric="mean_iou",
         scored_name="val",
         validation_sets={"val": []},
         is_outdated=lambda: False,
     )
     args = Namespace(out_dir=Path("log"), base_model_weights="base.pth", data_root=None, lr=0.5)
-    assert re.match(expected, advise(args, training, []))
+    line = advise(args, training)
+    assert shown in line
+    assert line.endswith(ending)

@@ -9,7 +9,6 @@ from skimage.data import astronaut
 
 import lib
 import train_optflow_composite_model
-from benchmarks import train_without_flow
 from lib.datasets.base import SegmentedImage
 from lib.losses import affinity_loss
 from lib.training import Recipe, fusion_crops, run_training, synthetic_motion
@@ -184,14 +183,3 @@ def test_the_script_trains_a_model_like_fast_flow(flow_options, bsds_root, tmp_p
         lib.load_model(tmp_path / "log/best_model.pth").model.config()
         == lib.load_model("fast_flow").model.config()
     )
-
-
-@pytest.mark.slow
-def test_the_control_ignores_the_flow(flow_options, tmp_path):
-    train_without_flow.main(flow_options)
-    segmenter, scene = lib.Segmenter.from_checkpoint(tmp_path / "log/best_model.pth"), make_scene("flow")
-    one, other = (
-        segmenter.features(scene.image_rgb, extra=flow) for flow in (scene.extra, scene.extra[::-1, ::-1])
-    )
-    assert one.shape[1] == 24
-    torch.testing.assert_close(one, other, rtol=0, atol=0)

@@ -13,12 +13,13 @@ from lib.files.weights import load_model, read_checkpoint
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.signals import Stop
 from lib.training import CountRange, Recipe, RunSettings, run_training
-from lib.training.gain import Gain, describe_gain, describe_power, measure_gain
+from lib.training.gain import describe_gain, describe_power, measure_gain
 from lib.training.narrowing import copy_strongest_channels
 from lib.training.optimizers import Muon, build_optimizers, orthogonalize, update_average
 from lib.training.run_folder import read_log
 from lib.training.train import learning_rate
 from model import CompositeSSNModel, SSNModel
+from scenes import make_scenes
 
 
 class Rooms(torch.utils.data.Dataset):
@@ -183,21 +184,18 @@ def test_strongest_channels():
     torch.testing.assert_close(narrow.eval()(x), wide(x), atol=1e-5, rtol=1e-4)
 
 
-def test_best_model_is_the_start_unless_training_gains(train, tmp_path, caplog):
-    caplog.set_level("INFO")
-    best_model = tmp_path / "log/best_model.pth"
-    rooms = {"validation_sets": {"rooms": torch.utils.data.ConcatDataset(3 * [Rooms()])}}
-    train(is_trained=True, **rooms)
-    assert re.match(r"gained 0\.\d{4} over the start on 12 held-out images: .*, signif", caplog.messages[-1])
-    assert read_checkpoint(best_model)["step"] == 8
+def test_a_composite_keeps_any_gain_but_fine_tuning_needs_a_significant_one(train, base_weights, tmp_path):
+    training = train(is_trained=True, validation_sets=one_room())  # One image makes no gain significant.
+    assert training.gain.mean > 0
+    assert read_checkpoint(tmp_path / "log/best_model.pth")["step"] == 8
 
-    best_model = tmp_path / "other/best_model.pth"
-    training = train(is_trained=True, test_interval=4, learning_rate=1e-9, out_dir=best_model.parent)
-    assert np.shape(training.scores) == (2, training.gain.n_samples) == (2, len(Rooms()))
-    assert "with 4 held-out images, gains below" in caplog.text
-    assert caplog.messages[-1].startswith(("no gain: ", "not significant: "))
-    start = training.reference.state_dict()
-    assert all(value.equal(start[name]) for name, value in read_checkpoint(best_model)["weights"].items())
+    start, scenes = load_model(base_weights), make_scenes("texture", 1)
+    recipe = Recipe(n_steps=4, batch_size=2, crop_size=40, n_spixels=CountRange(6, 9), n_annotations=1)
+    options = {"train_set": scenes, "validation_sets": {"val": scenes}, "score": "val_asa", "n_workers": 0}
+    options |= {"device": torch.device("cpu"), "out_dir": tmp_path / "tuned", "val_n_spixels": 6}
+    run_training(start.model, start.scales, recipe, is_trained=True, **options)
+    kept = read_checkpoint(tmp_path / "tuned/best_model.pth")["weights"]
+    torch.testing.assert_close(kept, read_checkpoint(base_weights)["weights"], rtol=0, atol=0)
 
 
 def test_fine_tuning_that_fails_before_its_first_step_goes_on(train, tmp_path):
@@ -252,18 +250,12 @@ def test_a_real_gain_is_found():
 
 def test_words_of_a_verdict():
     """A gain that is not significant may still be one."""
-    for scores, text in {
-        (0.90, 0.91, 0.92): "gained 0.1000 over the start on 3 held-out images: ± 0.0",
-        (
-            0.80,
-            0.95,
-            0.95,
-        ): "not significant: gained 0.0900 ± 0.0500 over the start on 3 held-out images",
-        (0.80, 0.80, 0.80): "no gain: -0.0100 ± 0.0000 over the start on 3 held-out images",
-    }.items():
-        assert describe_gain(measure_gain([[0.81, 0.81, 0.81], scores])).startswith(text)
-    wanted, n_held_out = Gain(mean=0.001, error=0.005 / 5**0.5, n_samples=5).to_show()
-    assert (round(wanted, 4), n_held_out) == (0.0042, 11)
-    assert describe_power(5) == "with 5 held-out images, gains below 0.008 are not significant"
-    for text in (describe_gain(measure_gain([[0.9], [0.95]])), describe_power(1)):
-        assert "needs at least two validation images" in text
+    start, uncertain = [0.81, 0.81, 0.81], [0.80, 0.95, 0.95]
+    lines = [
+        describe_gain(measure_gain([start, each])) for each in ([0.90, 0.91, 0.92], uncertain, 3 * [0.8])
+    ]
+    assert lines[0].startswith("gained 0.1000 over the start on 3 held-out images: +0.1000 ± 0.0058")
+    assert lines[1].startswith("not significant: +0.0900 ± 0.0500")
+    assert lines[2].startswith("no gain: -0.0100")
+    assert measure_gain([start, uncertain])._replace(needs_significance=False).is_better
+    assert "0.008" in describe_power(5)

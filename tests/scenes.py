@@ -1,0 +1,46 @@
+"""Generated scenes with ground truth, which the tests of training and of extra channels share."""
+
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+from skimage.data import astronaut
+
+from lib.datasets.base import SegmentedImage
+
+
+def make_scene(kind="rgb", shape=(96, 128), seed=0):
+    """Return an image with a disk, whose label is 1. `kind` says what shows the disk, and `seed` moves it.
+
+    "rgb" shows it by color. "flow", "depth" and "two" (depth and heat) show it only in the extra channels.
+    "texture" shows it by faint stripes, on top of color patches that have nothing to do with it.
+    """
+    rng, (rows, cols) = np.random.default_rng(seed), np.indices(shape)
+    center = np.multiply(shape, (1 / 2, 1 / 3) if seed == 0 else rng.uniform(0.3, 0.7, 2))
+    disk = np.hypot(rows - center[0], cols - center[1]) < shape[0] / 4
+    image_rgb, depth = astronaut()[: shape[0], : shape[1]].copy(), np.where(disk, 1.0, 4 - rows / shape[0])
+    if kind == "rgb":
+        image_rgb[disk] = 250, 20, 20
+    elif kind == "texture":
+        patches = rng.integers(20, 236, (*shape, 3))[(rows + seed) // 21, (cols + 5 * seed) // 21]
+        image_rgb = np.uint8(patches + 14 * (np.where(disk, rows, cols) % 4 // 2 * 2 - 1)[..., None])
+    channels = {"flow": disk[..., None] * [1, 4, -1, -4], "depth": depth[..., None]}
+    channels["two"] = np.dstack([depth, 20 + 9 * disk])
+    extra = channels[kind].astype(np.float32) if kind in channels else None
+    return SegmentedImage(f"{kind}_{seed}", image_rgb, [disk.astype(np.int32)], extra, 4 * (kind == "flow"))
+
+
+def make_scenes(kind, n_scenes, shape=(48, 64)):
+    return [make_scene(kind, shape, seed) for seed in range(n_scenes)]
+
+
+def write_scenes(root, scenes):
+    """Write scenes to the folders images, masks and, if they have extra channels, depth; return `root`."""
+    for scene in scenes:
+        arrays = {"images": scene.image_rgb, "masks": np.uint8(scene.annotations[0])}
+        if scene.extra is not None:
+            arrays["depth"] = np.uint16(1000 * scene.extra[..., 0])
+        for folder, pixels in arrays.items():
+            Path(root, folder).mkdir(parents=True, exist_ok=True)
+            Image.fromarray(pixels).save(Path(root, folder, f"{scene.name}.png"))
+    return root
