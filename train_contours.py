@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import logging
 import math
-import shlex
 import signal
 from collections.abc import Sequence
 from pathlib import Path
@@ -100,6 +99,9 @@ def main(argv: Sequence[str] | None = None) -> Path:
     if out.resolve() in SHIPPED_WEIGHTS.values():
         raise InputError(f"--out_dir {args.out_dir}: {out} is a pretrained model; choose another folder")
     loaded = lib.load_model(args.weights)
+    if loaded.model.takes_descriptors:
+        text = f"--weights {args.weights} has a network that depends on its present boundary detector"
+        raise InputError(f"{text}; train the detector of its base model instead")
     start = lib.load_model(args.init_weights).model.contours if args.init_weights else None
     if args.init_weights and start is None:
         raise InputError(
@@ -112,12 +114,12 @@ def main(argv: Sequence[str] | None = None) -> Path:
             loaded = lib.load_model(resume)
         else:
             loaded = lib.add_contours(loaded, start or lib.start_contour_network())
+        description = {"training_data": lib.inherit_training_data([args.weights, args.init_weights, resume])}
         if args.train_iter > 0:
             if args.bsds_root:
                 dataset = cli.open_dataset(args, "bsds_root", "train", "val")
             else:
                 dataset = open_without_test_split(args, resume)
-            description = lib.describe_training_data(dataset, [args.weights, args.init_weights, resume])
             loaded.model.requires_grad_(False)  # the features are frozen
             training = lib.run_training(
                 loaded.model,
@@ -142,26 +144,10 @@ def main(argv: Sequence[str] | None = None) -> Path:
                 text = f"--out_dir {args.out_dir} contains a run on other images; choose another folder"
                 raise InputError(text)
         else:
-            description = lib.describe_training_data(None, [args.weights, args.init_weights])
             lib.save_checkpoint(
                 {"weights": loaded.model.state_dict(), **loaded.settings(), **description}, out
             )
     logging.log(RESULT, "saved the model with its boundary detector to %s", out)
-    data = ["--bsds_root", args.bsds_root] if args.bsds_root else ["--data_root", args.data_root]
-    data += ["--labels", *args.labels] if args.labels else []
-    words = [
-        cli.REPO_ROOT / "eval_base_model.py",
-        *data,
-        "--base_model_weights",
-        out,
-        "--compare",
-        args.weights,
-    ]
-    logging.log(
-        RESULT,
-        "to measure the gain, on test images if the data has any: python %s",
-        shlex.join(map(str, words)),
-    )
     return out
 
 

@@ -26,14 +26,10 @@ class PackageHook(BuildHookInterface):
     """Collect the package in a temporary folder, from which Hatchling makes the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if version == "editable":
-            raise RuntimeError(
-                "an editable install would make `lib` and `model` importable everywhere; install without "
-                "--editable, or run the scripts in the checkout without installing"
-            )
         self._temporary = TemporaryDirectory()
-        collect_package(Path(self.root), Path(self._temporary.name))
-        build_data["force_include"][self._temporary.name] = PACKAGE
+        if version != "editable":  # An editable installation runs the files of the clone.
+            collect_package(Path(self.root), Path(self._temporary.name))
+            build_data["force_include"][self._temporary.name] = PACKAGE
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self._temporary.cleanup()

@@ -25,9 +25,20 @@ def update_statistics(block):
     block.eval()
 
 
-@pytest.mark.parametrize(
-    "change", [load_other_weights, scale_in_place, replace_statistics, update_statistics, ConvBlock.double]
-)
+def step_with_a_fused_optimizer(block):
+    with torch.enable_grad():
+        block(torch.randn(2, 3, 5, 7)).sum().backward()
+    torch.optim.AdamW(block.parameters(), lr=0.1, fused=True).step()
+
+
+def write_to_data(block):
+    block[0].weight.data.mul_(2)
+
+
+CHANGES = [load_other_weights, scale_in_place, replace_statistics, update_statistics, ConvBlock.double]
+
+
+@pytest.mark.parametrize("change", [*CHANGES, step_with_a_fused_optimizer, write_to_data])
 def test_inference_uses_the_current_parameters(change):
     block, x = ConvBlock(3, 4).eval(), torch.randn(1, 3, 5, 7)
     with torch.no_grad():

@@ -4,6 +4,7 @@ import importlib.metadata
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -83,6 +84,23 @@ def test_installed_command(site, tmp_path):
 
 
 @pytest.mark.integration
+def test_an_editable_installation_follows_edits_of_the_clone(tmp_path):
+    clone, site = tmp_path / "clone", tmp_path / "site"
+    shutil.copytree(
+        REPO_ROOT, clone, ignore=shutil.ignore_patterns(".git", ".venv", ".tox", "*cache*", "log*")
+    )
+    (wheel,) = run_apart(["-c", "import hatchling.build as b; print(b.build_editable('..'))"], clone)
+    zipfile.ZipFile(tmp_path / wheel).extractall(site)
+    with (clone / "lib/postprocessing/merge_cost.py").open("a") as file:
+        file.write("print('edited')")
+    (command,) = importlib.metadata.Distribution.at(next(site.glob("*.dist-info"))).entry_points
+    program = f"import site; site.addsitedir({str(site)!r}); from {command.module} import {command.attr}"
+    lines = run_apart(["-c", f"{program}; {command.attr}()", "--nspix=20", "--out=a.png"], tmp_path)
+    assert lines.count("edited") == 1
+    assert (tmp_path / "a.png").is_file()
+
+
+@pytest.mark.integration
 def test_torch_hub(tmp_path):
     program = f"""
 import torch
@@ -105,6 +123,7 @@ def test_a_checkout_needs_what_the_package_needs():
     files = [(REPO_ROOT / f"requirements{name}.txt").read_text() for name in ("", "-demo", "-dev")]
     needed = [set(re.findall(r"^\w.*", text, re.MULTILINE)) for text in files]
     assert {*project["dependencies"]} <= needed[0] <= packaged <= set().union(*needed)
+    assert [text for text in needed[0] if text.startswith("torch")] == ["torch>=2.6"]  # macOS 13 has 2.11.
     assert not [text for text in packaged if not re.fullmatch(r"[\w-]+>=[\d.]+(; .*)?", text)]
 
 

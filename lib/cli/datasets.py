@@ -21,7 +21,7 @@ def open_training_sets(
     """Return the training set and the validation set of `--data_root`.
 
     The validation set is `--val_data_root`, or else the val folder, or else a part of the training images.
-    Only in the last case is it marked as `is_held_out`. `resume` is the checkpoint of a resumed run.
+    `resume` is the checkpoint of a resumed run.
     """
     from lib.datasets.splits import FOR_TRAINING, FOR_TUNING, VAL  # This import loads PyTorch.
 

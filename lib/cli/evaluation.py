@@ -103,13 +103,8 @@ def add_evaluation_args(parser: argparse.ArgumentParser) -> None:
 
 
 def check_evaluation_args(args: argparse.Namespace) -> None:
-    """Raise `InputError` if options lack one that they need, or contradict another.
-
-    The first line of the log names the figure that shows the ground truth.
-    """
-    if args.out_dir:
-        logger.info("ground-truth preview: %s", args.out_dir / LABEL_SHEET)
-    else:
+    """Raise `InputError` if options lack one that they need, or contradict another."""
+    if args.out_dir is None:
         logger.info("to preview the ground truth, give --out_dir and open %s there", LABEL_SHEET)
     for name in ("resume", "overwrite"):
         if getattr(args, name) and args.out_dir is None:
@@ -221,7 +216,7 @@ def evaluate_models(
         )
     used = lib.weight_files(methods)
     for name, path in used.items():
-        logger.info("%s: weights of %s", name, path)
+        logger.info("row %s: weights of %s", name, path)
     _warn_of_unscored_model(args, list(used.values()))
     for each in sets:
         lib.warn_of_training_images(used, each.dataset, each.name)

@@ -26,7 +26,6 @@ from lib.cli.types import (
 )
 from lib.files.listing import NAME
 from lib.runtime.defaults import (
-    BASE,
     COMPOSITE,
     DEFAULT_BASE_WEIGHTS,
     DEFAULT_COLOR_SCALE,
@@ -113,8 +112,8 @@ class _Shared:
 
     # Images, labels and videos
     value_range = option(
-        "map these values to black and white in images of more than 8 bits; required for floats; default "
-        "for integers: the range of the bit depth that their values need",
+        "map these values to black and white, instead of stretching the contrast of dark images; required "
+        "for floats; default for integers: the range of the bit depth that their values need",
         type=float,
         nargs=2,
         metavar=("LOW", "HIGH"),
@@ -361,7 +360,11 @@ def open_dataset(
 
 def load_base(args: argparse.Namespace) -> lib.LoadedModel:
     """Load the base model that the options describe."""
-    return lib.load_model(args.base_model_weights, kind=BASE, n_learned_features=args.deepfdim)
+    loaded = lib.load_model(args.base_model_weights, n_learned_features=args.deepfdim)
+    if loaded.kind == COMPOSITE:
+        advice = "give it as --comp_model_weights to ssn-superpixels or to a script for composite models"
+        raise InputError(f"{args.base_model_weights} is a composite model; expected a base model; {advice}")
+    return loaded
 
 
 def load_composite(args: argparse.Namespace) -> lib.LoadedModel:
@@ -414,7 +417,7 @@ def open_segmenter(
 ) -> lib.Segmenter:
     """Return the segmenter of a loaded model with the options of its superpixels; see `choose_scales`."""
     device = lib.resolve_device(args.device)
-    return lib.Segmenter(
+    segmenter = lib.Segmenter(
         loaded.model,
         choose_scales(loaded.scales, args, scale_names),
         device=device,
@@ -428,6 +431,8 @@ def open_segmenter(
         extra_weight=getattr(args, "extra_weight", None),
         extra_missing=getattr(args, "extra_missing", None),
     )
+    segmenter.stretches_contrast = args.value_range is None
+    return segmenter
 
 
 def choose_scales(

@@ -17,7 +17,7 @@ from lib.cli.entry_point import Parser, option_name
 from lib.cli.options import add_fields, add_options, add_shared, option, read_fields
 from lib.cli.types import auto_or, number, positive_int
 from lib.cli.unused_options import warn_of_unused_options
-from lib.runtime.defaults import DEFAULT_N_LEARNED_FEATURES, HOLD_OUT_EVERY, LABEL_SHEET, SHIPPED_WEIGHTS
+from lib.runtime.defaults import DEFAULT_N_LEARNED_FEATURES, HOLD_OUT_EVERY, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 from lib.runtime.ranks import on_first_rank
@@ -37,7 +37,7 @@ _LOGGED_ON_RESUME = ("batchsize", "lr", "nworkers", "train_iter")
 _RUN_OPTIONS = {option_name(field.name) for field in fields(RunSettings)}
 _FREE_ON_RESUME = {
     *("davis2017_root", "davis_optflow_folder", "davis_split", "device", "eval_on_davis"),
-    *("resume", "train_iter", "batchsize", "lr"),
+    *("resume", "train_iter", "batchsize", "lr", "distill_steps"),  # `Training.restore` checks the last one.
     *_RUN_OPTIONS.difference(["eval_iou_ignore_background", "val_nspix"]),  # which change the score
 }
 # Files and folders that may have moved.
@@ -164,7 +164,6 @@ def parse_training_args(
     chosen = {
         name: value for name, value in sorted(vars(args).items()) if value not in (None, defaults[name])
     }
-    logger.info("ground-truth preview: %s", args.out_dir / LABEL_SHEET)
     logger.info("options: %s", " ".join(f"{name}={value}" for name, value in chosen.items()))
     args.explicit = explicit  # `train_as_given` removes this entry, which is not an option.
     return args, checkpoint
@@ -232,7 +231,10 @@ def train_as_given(
     given = {name: getattr(args, name, None) for name in start.merging._fields}
     merging = {name: {1: value} for name, value in given.items() if value is not None}  # for any number
     sources = [getattr(args, name, None) for name in _SOURCE_CHECKPOINTS]
-    data = lib.describe_training_data(others["train_set"], [*sources, resume])
+    data = {
+        "training_data": lib.inherit_training_data([*sources, resume]),
+        "initial_training_data": lib.inherit_training_data(sources),
+    }
     with lib.own_folder(args.out_dir):
         training = lib.run_training(
             start.model,

@@ -54,7 +54,7 @@ class FileDataset(Dataset[SegmentedImage]):
     n_name_parts = 1  # This many trailing parts of a path identify a file within the dataset.
     benchmark = ""  # The name of a public dataset whose folders identify its splits or videos.
     superset: "FileDataset | None" = None  # The whole dataset, if this one is a subset.
-    is_held_out = False  # True for a validation set that `hold_out` took from the training images.
+    has_value_range = False  # True if the user has set black and white, so the contrast is not stretched.
     image_files: list[Path]
     label_files: list[list[Path]]  # The annotation files of each image.
     # This holds the extra channels of each image, and is empty for an RGB dataset.
@@ -155,9 +155,6 @@ def hold_out(
     because the run may have trained on all others.
     """
     if len(dataset) < 2:
-        logger.warning(
-            "the only image is used for both training and validation; add images for a meaningful score"
-        )
         return dataset, dataset
     held_out = [idx for idx, name in enumerate(dataset.image_names) if name in before]
     if before and not held_out:
@@ -175,9 +172,7 @@ def hold_out(
         else:
             held_out = _find_blocks(dataset.image_files, every)
     train_set = dataset.subset(sorted({*range(len(dataset))}.difference(held_out)))
-    val_set = dataset.subset(held_out)
-    val_set.is_held_out = True
-    return train_set, val_set
+    return train_set, dataset.subset(held_out)
 
 
 def count_held_out(n_images: int, every: int | Literal["auto"] = "auto") -> int:

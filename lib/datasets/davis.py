@@ -155,7 +155,11 @@ def find_frames(
         videos = [folder.name for folder in list_folders(frame_root)]
     missing = [video for video in videos if not list_visible(frame_root / video, "*.jpg")]
     if missing:
-        raise InputError(f"{named_in} names videos without *.jpg in {frame_root}: {', '.join(missing)}")
+        val_list = Path(davis2017_root, "DAVIS", "ImageSets", "480p", "val.txt")
+        advice = f"; for DAVIS 2016, give a list such as {val_list}" if val_list.is_file() else ""
+        raise InputError(
+            f"{named_in} names videos without *.jpg in {frame_root}: {', '.join(missing)}{advice}"
+        )
     return {video: list_in_order(frame_root / video, (".jpg",)) for video in videos}
 
 

@@ -79,7 +79,7 @@ class FolderDataset(FileDataset):
     ) -> None:
         reader.check()
         self.root, self.reader = root, reader
-        self.ignore_label = ignore_label
+        self.ignore_label, self.has_value_range = ignore_label, reader.value_range is not None
         folder = Path(root)
         if not folder.exists():
             raise missing_path(folder, "folder or zip file")

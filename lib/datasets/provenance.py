@@ -35,30 +35,20 @@ _PRETRAINED_ON: dict[str, tuple[list[str], list[str]]] = {
 }
 
 
-def describe_training_data(train_set: Any, sources: Iterable[Path | str | None]) -> dict[str, Any]:
-    """Return the entries in which a new checkpoint records its training data.
+def inherit_training_data(sources: Iterable[Path | str | None]) -> list[str]:
+    """Return the keys of the checkpoints that a run learns from. Entries that are not files are skipped."""
+    files = [source for source in sources if source and Path(source).is_file()]
+    return sorted({key for file in files for key in _training_keys(read_checkpoint(file))})
 
-    Parameters
-    ----------
-    train_set : Dataset
-        The training images. Only a `FileDataset` can be recorded.
-    sources : iterable of Path, str or None
-        The checkpoints that the run learns from, such as its initial weights, teacher or base model. The new
-        checkpoint inherits their training data. Entries that are not files are skipped.
 
-    Returns
-    -------
-    dict
-        "training_data" is a list of keys. "ignores_splits" is the attribute of `train_set`, which a resumed
-        run needs to find the same images.
+def describe_training_data(train_set: Any, inherited: Iterable[str]) -> dict[str, Any]:
+    """Return the entries in which a checkpoint records its training data. Only files can be recorded.
+
+    A resumed run needs "ignores_splits", an attribute of `train_set`, to find the same images.
     """
-    keys: set[str] = set()
-    for source in sources:
-        if source and Path(source).is_file():
-            keys |= _training_keys(read_checkpoint(source))
-    if isinstance(train_set, FileDataset):
-        keys = keys.union(*_image_keys(train_set))
-    return {"training_data": sorted(keys), "ignores_splits": getattr(train_set, "ignores_splits", False)}
+    own = _image_keys(train_set) if isinstance(train_set, FileDataset) else []
+    keys = sorted(set(inherited).union(*own))
+    return {"training_data": keys, "ignores_splits": getattr(train_set, "ignores_splits", False)}
 
 
 def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: FileDataset, title: str) -> None:

@@ -8,9 +8,12 @@ import os
 import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
+from lib.datasets.base import FileDataset, hold_out
 from lib.datasets.folder import FolderDataset
 from lib.files.places import IMAGE_WORDS, PARTS
+from lib.files.weights import file_sha256
 
 logger = logging.getLogger(__name__)
 
@@ -68,6 +71,39 @@ def select_splits(dataset: FolderDataset, **splits_by_task: Collection[str]) -> 
     if any(splits):
         logger.info("%s: %s", dataset.root, "; ".join(clauses))
     return subsets
+
+
+def separate(train_set: Any, val_set: Any, *, only_warns: bool = False) -> tuple[Any, Any]:
+    """Return a training set and a validation set without a common image file, or a copy of one.
+
+    Common images are not trained on. If that leaves nothing to train on, they are not validated on. Two equal
+    sets are divided as by `hold_out`, and if that is impossible too, a warning says so.
+    """
+    if not isinstance(train_set, FileDataset) or not isinstance(val_set, FileDataset):
+        return train_set, val_set
+    only_train, only_val = _without(train_set, val_set), _without(val_set, train_set)
+    n_common = len(train_set) - len(only_train)
+    if n_common == 0:
+        return train_set, val_set
+    if len(only_train) == 0 and len(only_val) == 0:
+        only_train, held_out = hold_out(train_set, "auto")
+        divided = _without(only_train, held_out), held_out
+    else:
+        divided = (only_train, val_set) if len(only_train) else (train_set, only_val)
+    if only_warns or len(divided[0]) == 0:
+        logger.warning("%d images are trained and validated on, so the scores are optimistic", n_common)
+        return train_set, val_set
+    text = "%d images were given for both training and validation; now %d are trained on and %d validate"
+    logger.warning(text, n_common, *map(len, divided))
+    return divided
+
+
+def _without(dataset: FileDataset, other: FileDataset) -> FileDataset:
+    """Return the images whose files are not in the `other` dataset, under any name."""
+    sizes = {file.stat().st_size for file in dataset.image_files}
+    theirs = {file_sha256(file) for file in other.image_files if file.stat().st_size in sizes}
+    is_shared = [bool(theirs) and file_sha256(file) in theirs for file in dataset.image_files]
+    return dataset.subset([idx for idx in range(len(dataset)) if not is_shared[idx]])
 
 
 def _first_split(path: Path) -> str:

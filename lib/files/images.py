@@ -11,7 +11,17 @@ from PIL import ExifTags, Image
 
 from lib.files import pillow, tiff
 from lib.files.geotiff import IN_QGIS, Georeference, check_same_place, read_georeference
-from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
+from lib.files.reading import (
+    Bands,
+    StoredImage,
+    check_bands,
+    choose_white,
+    is_tiff,
+    named_errors,
+    opacity_of,
+    top_of,
+    turn,
+)
 from lib.preprocessing.image import Array, to_channels_last
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
@@ -66,9 +76,9 @@ def read_image(
 ) -> np.ndarray:
     """Read an image as RGB, (H, W, 3) uint8, upright, and on white where it is transparent.
 
-    `value_range` are the values that become black and white in images of more than 8 bits; floats need it. By
-    default, they are those of the header, or 0 and the largest number of the fewest bits, of 8, 10, 12, 14
-    and 16, that hold the image. The frames of a video must share them: see `find_value_range`.
+    `value_range` are the values that become black and white; floats need it. By default, they are those of
+    the header, or 0 and the largest number of the fewest bits, of 8, 10, 12, 14 and 16, that hold the image;
+    see `choose_white`. The frames of a video must share them: see `find_value_range`.
 
     `bands` are one or three, counted from 1: red, green and blue, or grey. Opacity is ignored then. Files of
     more than three bands need them, unless the fourth is opacity by its tag. Raises `InputError` if the file
@@ -97,7 +107,7 @@ def find_value_range(frames: Sequence[Path], *, bands: Bands | None = None) -> V
             picture = _read_picture(path, bands)
             if picture.pixels.dtype == np.uint8 or picture.pixels.dtype.kind == "f":
                 return None
-            tops.append(picture.white or top_of(_split(np.ma.filled(picture.pixels, 0))[0]))
+            tops.append(picture.white or choose_white(_split(np.ma.filled(picture.pixels, 0))[0]))
     return 0, sorted(tops)[len(tops) // 2]
 
 
@@ -283,7 +293,8 @@ def _to_rgb(
 ) -> np.ndarray:
     """Convert a picture as `to_rgb_array` does, to uint8, or to floats if `white` is 1."""
     pixels = picture.pixels
-    if pixels.dtype == np.uint8 and pixels.shape[2] == 3 and not (picture.is_inverted or np.ma.isMA(pixels)):
+    is_scaled = pixels.dtype != np.uint8 or value_range is not None
+    if pixels.shape[2] == 3 and not (is_scaled or picture.is_inverted or np.ma.isMA(pixels)):
         return pixels
     if value_range is None and picture.white:
         value_range = 0, picture.white
@@ -296,7 +307,6 @@ def _to_rgb(
             raise InputError("has no unmasked pixel")
         pixels = np.where(is_known[..., None], pixels, pixels.dtype.type(0))
     colors, opacity = _split(pixels)
-    is_scaled = colors.dtype != np.uint8
     if is_scaled:
         shown = colors if opacity is None else colors * (opacity > 0)
         low, high = map(float, value_range or _default_range(shown, white, name))
@@ -320,7 +330,7 @@ def _to_rgb(
 def _default_range(colors: np.ndarray, white: int, name: str) -> ValueRange:
     """Return the values that become black and white if no range is given; raise `InputError` if unknown."""
     if colors.dtype.kind != "f":
-        top = top_of(colors)
+        top = choose_white(colors)
         text = (
             "%s has values up to %d, so it is read as %d bits (0 to %d), like other such images; set "
             "`value_range` for another range"

@@ -118,7 +118,9 @@ def ask_to_choose(
         while stem and folder.name == above.name:
             folder, above = folder.parent, above.parent
         scenes = for_all_scenes(str(folder), photo, photos)
-        path = join(scenes, f"{stem}{file.suffix}" if stem else file.name)
+        # Other images in the same folder have other files, so a literal name would select only this image.
+        is_alone = sum(each.parent == photo.parent for each in photos) <= 1
+        path = join(scenes, file.name if is_alone and not stem else f"{stem or _wildcard(file)}{file.suffix}")
         if "**" in scenes and list_below(file.parent) == [file] and file.parent.name == basename(scenes):
             path = scenes  # in other scenes, the file may not be named after its image
         path = path.partition(f".zip{os.sep}")[2] or path
@@ -129,6 +131,11 @@ def ask_to_choose(
         for files in choices
     ]
     return InputError(f"several files match {photo.name}; choose: {', or '.join(texts)}")
+
+
+def _wildcard(file: Path) -> str:
+    """Return the stem of a file with a wildcard for its first number, or for all of it if it has none."""
+    return re.sub(r"\d+|^\D*$", "*", file.stem, count=1)
 
 
 def _short_names(photos: Collection[Path]) -> dict[str, str]:

@@ -102,6 +102,12 @@ def top_of(values: np.ndarray) -> int:
     return next(2**n_bits - 1 for n_bits in _N_BITS if high < 2**n_bits)
 
 
+def choose_white(colors: np.ndarray) -> int:
+    """Return `top_of` an image, but ignore a few hot pixels if they would leave it at most 16 gray levels."""
+    top, usual = top_of(colors), np.quantile(colors.ravel()[:: colors.size // 100_000 | 1], 0.999)
+    return top_of(np.ceil(usual)) if 0 < usual < top / 16 else top
+
+
 def opacity_of(pixels: np.ndarray) -> np.ndarray:
     """Return the last channel as opacity from 0 to 1, (H, W, 1)."""
     opacity = pixels[..., -1:]

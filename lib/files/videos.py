@@ -62,9 +62,9 @@ def open_video(
 ) -> Video:
     """Open a video file, an animated picture or a folder of frames; raises `InputError` if it is none.
 
-    Only one of `every` frames is read, from the first. `reader` is for the frames in a folder. With
-    `keeps_bits`, a gray video of more than 8 bits, such as depth, yields frames (H, W, 1) uint16, and a
-    file with several video streams is rejected. Otherwise, its color stream is read.
+    Only one of `every` frames is read, from the first. With `keeps_bits`, a gray video of more than 8 bits,
+    such as depth, yields frames (H, W, 1) uint16, and a file with several video streams is rejected.
+    Otherwise, its color stream is read.
     """
     if path.is_dir():
         files = list_in_order(path, FRAME_SUFFIXES)
@@ -72,16 +72,20 @@ def open_video(
         return replace(video, times=_thin_out(np.arange(len(files) + 1) / DEFAULT_FRAME_RATE, every))
     if not path.is_file():
         raise missing_path(path, "video file")
-    if reader != DEFAULT_READER:
-        raise InputError(f"{path}: `value_range` and `bands` are for images, not for video files")
+    if reader.bands is not None:
+        raise InputError(f"{path}: `bands` is for images, not for video files")
     with path.open("rb") as file:
         header = file.read(12)
     if not header:
         raise InputError(f"{path} is empty")
     is_picture = re.match(rb"GIF8|\x89PNG|RIFF....WEBP|II\*\0|MM\0\*", header, re.DOTALL)
     video = _open_animation(path) if is_picture else _open_video_file(path, keeps_bits=keeps_bits)
-    times = _thin_out(video.times, every)
-    return replace(video, times=times, read=lambda: islice(video.read(), 0, None, every))
+
+    def read() -> Iterator[np.ndarray]:
+        for frame in islice(video.read(), 0, None, every):
+            yield to_rgb_array(frame, value_range=reader.value_range) if reader.value_range else frame
+
+    return replace(video, times=_thin_out(video.times, every), read=read)
 
 
 def video_of_images(

@@ -18,7 +18,7 @@ class StridedExtractor(FeatureExtractor):
     """The network of the paper, applied to an input that is downsampled by 4."""
 
     def forward(self, x: Tensor, window: Window | None = None) -> Tensor:
-        blocks = F.avg_pool2d(x, _STRIDE, ceil_mode=True)
+        blocks = F.avg_pool2d(x, _STRIDE, ceil_mode=True, count_include_pad=False)
         return resize_like(self._extract(blocks, window and window.reduced(_STRIDE)), x, window)
 
 

@@ -61,15 +61,16 @@ class FusionNetwork(nn.Module):
         boundary map. Both have the size of `descriptors`. `pyramid` holds the ResNet features.
         """
         # The base features change linearly with the position. Removing their local mean removes that trend.
+        # Without `count_include_pad=False`, ONNX Runtime 1.20 to 1.24 average partial windows wrongly.
         details = self.project(features) / self.FEATURE_SCALE
-        means = F.avg_pool2d(details, self.DETAIL_SIZE, ceil_mode=True)
+        means = F.avg_pool2d(details, self.DETAIL_SIZE, ceil_mode=True, count_include_pad=False)
         details = details - upsample_cropped(means, details, self.DETAIL_SIZE)
         colors = features[:, -3:] / self.FEATURE_SCALE
         # Along the last axis, the concatenation keeps the channels-last memory format.
         parts = [each.movedim(1, -1) for each in (descriptors, details, colors, 3 * contours)]
         pixels = torch.cat(parts, dim=-1).movedim(-1, 1)
 
-        x = self.first(F.avg_pool2d(pixels, 2, ceil_mode=True))
+        x = self.first(F.avg_pool2d(pixels, 2, ceil_mode=True, count_include_pad=False))
         skips = []
         for level, (down, mix) in enumerate(zip(self.down, self.mix, strict=True)):
             skips.append(x)

@@ -1,7 +1,5 @@
 """Layers and resampling operations that the networks share."""
 
-from typing import Self
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -14,9 +12,6 @@ VECTOR_LENGTH = 8  # float32 numbers that a CPU with AVX2 computes at once
 
 class ConvBlock(nn.Sequential):
     """Convolution, batch norm and ReLU. In inference, the batch norm is folded into the convolution."""
-
-    # This holds the state of the parameters, and the weight and the bias that were folded from them.
-    _folded: tuple[list[tuple[int, int]], Tensor, Tensor] | None = None
 
     def __init__(
         self,
@@ -46,41 +41,11 @@ class ConvBlock(nn.Sequential):
         conv, norm, relu = self
         if self.training or torch.is_grad_enabled():
             return relu(norm(conv(x)))
-        weight, bias = self._fold_once()
-        return relu(convolve(x, weight, bias, conv.padding_mode, conv.stride))
-
-    def train(self, mode: bool = True) -> Self:
-        """Set the mode, and discard the folded parameters, because not every update changes a version."""
-        self._folded = None
-        return super().train(mode)
-
-    def _fold_once(self) -> tuple[Tensor, Tensor]:
-        """Return the result of `_fold`, and on a CPU, keep it until a parameter is changed or replaced.
-
-        Folding takes the same time for any image, which is 4 % of all time at a quarter of 480p.
-        """
-        conv, norm, _ = self
-        if torch.compiler.is_compiling() or not _is_plain_parameter(conv.weight):
-            return self._fold()
-        sources = conv.weight, norm.weight, norm.bias, norm.running_mean, norm.running_var
-        if any(each.is_inference() for each in sources):  # These tensors have no version counter.
-            return self._fold()
-        state, folded = [(each.data_ptr(), each._version) for each in sources], self._folded
-        if folded is None or folded[0] != state:
-            folded = self._folded = state, *self._fold()
-        return folded[1:]
-
-    def _fold(self) -> tuple[Tensor, Tensor]:
-        """Return the weight and the bias of a convolution that includes the batch norm."""
-        conv, norm, _ = self
+        # The result is not cached, because some optimizers change the parameters without leaving a trace.
         factor = norm.weight * torch.rsqrt(norm.running_var + norm.eps)
         bias = torch.addcmul(norm.bias, factor, norm.running_mean, value=-1)
-        return factor[:, None, None, None] * conv.weight, bias
-
-
-def _is_plain_parameter(weight: Tensor) -> bool:
-    """Return True for a parameter on the CPU, and False for the stand-ins of `torch.func` and of tracing."""
-    return type(weight) is nn.Parameter and weight.is_cpu and not torch.jit.is_tracing()
+        weight = factor[:, None, None, None] * conv.weight
+        return relu(convolve(x, weight, bias, conv.padding_mode, conv.stride))
 
 
 def convolve(

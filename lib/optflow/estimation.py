@@ -11,7 +11,7 @@ import numpy as np
 from PIL import Image
 
 from lib.files.images import ValueRange, to_rgb_array
-from lib.files.reading import top_of
+from lib.files.reading import choose_white
 from lib.preprocessing.image import Array, to_channels_last
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.errors import InputError, need, size_text
@@ -105,7 +105,7 @@ def find_white(image: Array | Image.Image) -> int | None:
         pixels = to_channels_last(image if isinstance(image, Array) else np.asarray(image))
         if pixels.dtype.kind in "iu" and pixels.dtype.itemsize > 1:
             n_colors = 3 if pixels.shape[2] >= 3 else 1  # without an alpha channel
-            return top_of(np.ma.filled(pixels[..., :n_colors], 0))
+            return choose_white(np.ma.filled(pixels[..., :n_colors], 0))
     return None
 
 

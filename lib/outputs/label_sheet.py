@@ -1,5 +1,6 @@
 """Picture of photos with their labels as they were read, which shows at a glance if these are others."""
 
+import logging
 import math
 import time
 from collections.abc import Iterator, Mapping
@@ -16,6 +17,8 @@ from lib.files.atomic import atomic_path
 from lib.outputs.drawing import draw_boundaries, draw_names
 from lib.outputs.writing import write_picture
 from lib.runtime.defaults import LABEL_SHEET
+
+logger = logging.getLogger(__name__)
 
 _N_COLUMNS, _N_PHOTOS = 4, 8  # of a dataset
 _SIDE = 400  # pixels of a photo in the picture
@@ -81,6 +84,7 @@ def draw_labels(datasets: Mapping[str, Any], folder: Path) -> None:
     (folder / LABEL_SHEET).parent.mkdir(parents=True, exist_ok=True)
     with atomic_path(folder / LABEL_SHEET) as file:
         write_picture(np.concatenate(rows), file)
+    logger.info("ground-truth preview: %s", folder / LABEL_SHEET)
 
 
 def _read_spread(dataset: FileDataset) -> Iterator[SegmentedImage]:

@@ -37,8 +37,8 @@ logger = logging.getLogger(__name__)
 
 INPUT_NAMES = ("descriptors", "features", "rgb_contours", "resnet_4", "resnet_8", "resnet_16")
 
-# Batches take turns among independent streams of examples, so that up to this many workers and ranks never
-# compute the same example twice. The windows of all streams together hold 1 GB for 480p frames.
+# Batches take turns among independent streams of examples, so that workers and ranks do not compute the same
+# example twice. The windows of all streams together hold 1 GB for 480p frames.
 _N_STREAMS, _WINDOW, _CROPS_PER_EXAMPLE = 8, 16, 20
 # These lengths are in pixels of the fusion network. Crops are aligned with its coarsest input. Batch norm
 # needs the smallest crop, and an example keeps only a random part of an image beyond the largest side.
@@ -100,6 +100,11 @@ class FusionCrops(TrainingCrops):
     def model(self) -> FusionSSNModel:
         """A copy of the model on the CPU, whose frozen networks compute the inputs."""
         return pickle.loads(self.pickled_model)
+
+    def limit_workers(self, n_workers: int) -> int:
+        """Return the most workers that divide the streams among them. Others would repeat the examples."""
+        n_streams = _N_STREAMS // math.gcd(_N_STREAMS, n_ranks())  # that reach this rank
+        return max((n for n in range(1, n_workers + 1) if n_streams % n == 0), default=0)
 
     def __getitem__(self, sample_idx: int) -> dict[str, Tensor]:
         """Return the `INPUT_NAMES`, `gt_labels` of shape (h, w), and the entries of `boundary_targets`."""

@@ -15,7 +15,9 @@ from torch.backends import cudnn
 from torch.utils.data import Dataset
 
 from lib.datasets.base import FileDataset, SegmentedImage, check_image, fingerprint
-from lib.files.weights import LoadedModel
+from lib.datasets.provenance import describe_training_data
+from lib.datasets.splits import separate
+from lib.files.weights import LoadedModel, read_checkpoint
 from lib.outputs.label_sheet import draw_labels
 from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales
@@ -109,6 +111,12 @@ def run_training(
         )
     datasets = {TRAIN_SET: train_set, **validation_sets}
     fingerprints = ranks.on_first_rank(lambda: _check_data(recipe, datasets, settings.val_n_spixels))
+    # A run of an earlier version has already trained on the images that both sets share.
+    is_separated = not resume or read_checkpoint(resume).get("is_separated", False)
+    validation_sets = dict(validation_sets)
+    for name, dataset in validation_sets.items():
+        train_set, validation_sets[name] = separate(train_set, dataset, only_warns=not is_separated)
+    datasets = {TRAIN_SET: train_set, **validation_sets}
     model.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     average = copy.deepcopy(model).requires_grad_(False)
     scored_name, metric = scores.get(score, ("", ""))
@@ -124,6 +132,7 @@ def run_training(
         still_images=still_images,
         reference=reference,
     )
+    training.segmenter.stretches_contrast = not getattr(train_set, "has_value_range", False)
     if is_trained:
         training.validated_step = -1  # The model is then validated before the first step.
         training.reference = reference or copy.deepcopy(model)
@@ -137,8 +146,10 @@ def run_training(
         "recipe": {**vars(recipe), "n_spixels": tuple(recipe.n_spixels)},  # plain types
         "image_names_sha256": fingerprints,
         "validation_images": scored_set.image_names if isinstance(scored_set, FileDataset) else [],
+        "is_separated": is_separated,
         **(description or {}),
     }
+    entries |= describe_training_data(train_set, entries.get("training_data", ()))
     is_new = {"is_new": not resume, "overwrite": overwrite}
     open_folder = partial(RunFolder, settings.out_dir, entries, training.state(), **is_new)
     training.folder = ranks.together(open_folder if ranks.is_first_rank() else lambda: None)

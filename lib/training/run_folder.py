@@ -88,6 +88,9 @@ class RunFolder:
         """Write a checkpoint. The best model may be shared, so it holds no paths and no image names."""
         checkpoint = {**self.description, **entries}
         if name == BEST_MODEL:
+            initial_data = checkpoint.pop("initial_training_data", None)
+            if entries["step"] == 0 and initial_data is not None:  # These weights never saw the images.
+                checkpoint["training_data"] = initial_data
             for private in ("options", "validation_images"):
                 checkpoint.pop(private, None)
         save_checkpoint(checkpoint, self.folder / name)

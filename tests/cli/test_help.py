@@ -86,7 +86,7 @@ def read_prose(path):
 
 def test_comments_of_the_method_use_standard_terms():
     found = {path.name: NONSTANDARD_IN_COMMENTS.findall(read_prose(path)) for path in METHOD_FILES}
-    assert {"slic.py", "merging.py", "encoder.py"} <= found.keys()
+    assert {"slic.py", "merge_cost.py", "encoder.py"} <= found.keys()
     assert {name: terms for name, terms in found.items() if terms} == {}
 
 

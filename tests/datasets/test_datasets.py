@@ -20,6 +20,7 @@ from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset, read_object_numbers, read_split
 from lib.datasets.folder import FolderDataset
 from lib.datasets.label_maps import voc_colors
+from lib.datasets.splits import separate
 from lib.evaluation.whole_videos import LabelVolume
 from lib.files.images import ImageReader
 from lib.metrics.label_map import VOID
@@ -225,5 +226,5 @@ def test_a_single_image_trains_and_validates(tmp_path, caplog):
     image_rgb, labels = make_quadrants()
     Image.fromarray(image_rgb).save(tmp_path / "a.jpg")
     Image.fromarray(labels.astype(np.uint8)).save(tmp_path / "a.png")
-    assert [len(part) for part in hold_out(FolderDataset(tmp_path), "auto")] == [1, 1]
-    assert "the only image is used for both training and validation" in caplog.text
+    assert [len(part) for part in separate(*hold_out(FolderDataset(tmp_path), "auto"))] == [1, 1]
+    assert "the scores are optimistic" in caplog.text

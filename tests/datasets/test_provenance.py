@@ -8,8 +8,10 @@ import pytest
 
 import eval_base_model
 import lib
+import train_base_model
 from lib.datasets import provenance
 from lib.runtime.defaults import SHIPPED_WEIGHTS
+from scenes import make_scenes, write_scenes
 
 
 @pytest.fixture
@@ -63,12 +65,14 @@ def test_exported_and_derived_models_inherit_the_training_data(bsds_root, base_w
     lib.save_checkpoint(lib.read_checkpoint(SHIPPED_WEIGHTS["small"]), exported)
     assert count_seen(exported, dataset) == 3
     assert count_seen(base_weights, dataset) == 0
-    add_entries(base_weights, lib.describe_training_data(None, [None, "none", exported]))
+    add_entries(base_weights, {"training_data": lib.inherit_training_data([None, "none", exported])})
     assert count_seen(base_weights, dataset) == 3
 
 
 def test_own_images_are_recognized_after_renaming(own_images, base_weights, count_seen):
-    add_entries(base_weights, lib.describe_training_data(lib.FolderDataset(own_images).subset([0, 1, 3]), []))
+    add_entries(
+        base_weights, provenance.describe_training_data(lib.FolderDataset(own_images).subset([0, 1, 3]), [])
+    )
     for file in list(own_images.iterdir()):
         file.rename(file.with_name(f"renamed_{file.name}"))
     dataset = lib.FolderDataset(own_images)
@@ -77,7 +81,7 @@ def test_own_images_are_recognized_after_renaming(own_images, base_weights, coun
 
 def test_other_frames_of_a_training_video_count(davis_root, base_weights, count_seen):
     dataset = lib.DAVISDataset(davis_root, str(davis_root / "both.txt"))
-    add_entries(base_weights, lib.describe_training_data(dataset.subset([0]), []))
+    add_entries(base_weights, provenance.describe_training_data(dataset.subset([0]), []))
     assert count_seen(base_weights, dataset.subset([1])) == 1
 
 
@@ -88,3 +92,19 @@ def test_checkpoint_of_an_earlier_version_is_recognized_by_its_fingerprint(
     train_set, val_set = lib.hold_out(dataset, "auto")
     add_entries(base_weights, {"image_names_sha256": {"train": f"names+sizes:{lib.fingerprint(train_set)}"}})
     assert (count_seen(base_weights, dataset), count_seen(base_weights, val_set)) == (len(train_set), 0)
+
+
+@pytest.mark.parametrize(("option", "n_seen"), [("init_weights", 0), ("teacher", 4)])
+def test_a_run_inherits_the_training_data_of_its_sources(
+    option, n_seen, bsds_root, own_images, base_weights, tmp_path, count_seen
+):
+    """Fine-tuning gains nothing in one step, so its best model has not seen the images of the run."""
+    inherited, own = lib.BSDSDataset(bsds_root, "test"), lib.FolderDataset(own_images)
+    add_entries(base_weights, provenance.describe_training_data(inherited.subset([0]), []))
+    held_out = write_scenes(tmp_path / "held_out", make_scenes("rgb", 1))
+    data = f"--data_root {own_images} --val_data_root {held_out} --out_dir {tmp_path / 'log'}"
+    sizes = "--train_iter 1 --crop_size 32 --nspix 4 --val_nspix 6 --deepfdim 4 --n_mid_channels 8"
+    train_base_model.main(f"{data} {sizes} --{option} {base_weights} --nworkers 0".split())
+    best, last = (tmp_path / "log" / f"{name}_model.pth" for name in ("best", "last"))
+    assert (count_seen(best, inherited), count_seen(last, inherited)) == (2, 2)
+    assert (count_seen(best, own), count_seen(last, own)) == (n_seen, 4)

@@ -14,9 +14,11 @@ import choose_settings
 import eval_base_model
 import eval_optflow_composite_model
 import lib
+import train_base_model
 from helpers import fails_with, make_quadrants
 from lib.cli.datasets import open_training_sets, open_without_test_split
 from lib.datasets import splits
+from lib.datasets.provenance import describe_training_data
 
 SIZES = {"train": 4, "val": 2, "test": 3}
 QUICK = ["--nspix=12", "--metrics=asa", "--nworkers=0", "--device=cpu"]
@@ -126,11 +128,11 @@ def test_run_of_an_earlier_version_keeps_its_images_whenever_it_is_resumed(caplo
         torch.save(checkpoint, "last_model.pth")
         train_set, val_set = open_training_sets(options(), Path("last_model.pth"))
         assert (len(train_set), markers(val_set)) == (8, [8])
-        checkpoint |= lib.describe_training_data(train_set, [])
+        checkpoint |= describe_training_data(train_set, [])
     assert "a new run respects the splits" in caplog.text
 
     train_set, _ = open_training_sets(options(), None)
-    torch.save(checkpoint | lib.describe_training_data(train_set, []), "last_model.pth")
+    torch.save(checkpoint | describe_training_data(train_set, []), "last_model.pth")
     assert markers(open_training_sets(options(), Path("last_model.pth"))[0]) == [1, 2, 3, 4]
 
 
@@ -164,3 +166,21 @@ def test_mirrors_of_bsds(bsds_root, truth, capsys):
     assert "give the folder as --bsds_root" in fails_with(
         eval_base_model.main, ["--data_root=mirror"], capsys
     )
+
+
+@pytest.mark.parametrize(
+    ("data_root", "val_data_root", "expected"),
+    [
+        ("data", "data/more", (4, 2)),  # The validation folder lies inside the training folder.
+        ("data/most", "data", (4, 2)),
+        ("data/most", "data/most", (2, 2)),
+        ("data", "copy", (4, 2)),
+    ],
+)
+def test_no_image_is_trained_and_validated_on(data_root, val_data_root, expected, base_weights, caplog):
+    write_dataset({"most": 4, "more": 2})
+    shutil.copytree("data/more", "copy")
+    data = f"--data_root {data_root} --val_data_root {val_data_root} --init_weights {base_weights}"
+    sizes = "--train_iter 1 --crop_size 32 --nspix 4 --val_nspix 6 --deepfdim 4 --nworkers 0"
+    train_base_model.main(f"{data} {sizes}".split())
+    assert "{} images in train, {} images in val".format(*expected) in caplog.text

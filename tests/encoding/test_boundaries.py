@@ -68,6 +68,9 @@ def test_train_on_own_images(bsds_root, composite_weights, contour_weights, tmp_
     composite = load_model(train_contours.main([*copied, f"--out_dir={tmp_path / 'composite'}"])).model
     assert composite.contours.output_conv.weight.equal(trained["output_conv.weight"])
 
+    assert "of its base model" in fails_with(
+        train_contours.main, ["--weights=fast_flow", "--train_iter=0"], capsys
+    )
     error = fails_with(train_contours.main, [f"--init_weights={composite_weights}", "--train_iter=0"], capsys)
     assert "has no boundary detector" in error
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 from shutil import make_archive
 
 import numpy as np
@@ -210,3 +211,13 @@ def test_one_folder_of_masks_per_numbered_image(write):
     masks = [[f"masks/{idx}/{n}.png" for n in range(4)] for idx in range(2)]
     write(*np.ravel(masks))
     assert [*files_of(find_labels(images, ["masks"])).values()] == masks
+
+
+def test_advice_for_the_layout_of_drive_selects_all_images(write):
+    for number in ("01", "02"):
+        masks = [f"DRIVE/{rank}_manual/{number}_manual{rank[0]}.png" for rank in ("1st", "2nd")]
+        write(f"DRIVE/images/{number}_{'test' if number == '01' else 'training'}.jpg", *masks)
+    with pytest.raises(InputError, match="choose: ") as caught:
+        FolderDataset("DRIVE")
+    _, pattern = shlex.split(str(caught.value).partition("choose: ")[2].partition(", or ")[0])
+    assert len(FolderDataset("DRIVE", label_places=[pattern])) == 2

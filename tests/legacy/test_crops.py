@@ -12,10 +12,10 @@ from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS, N_FLOW_DESCRIPTORS
 from lib.files.weights import load_model, shipped_weights
 from lib.legacy.composite import CompositeSSNModel
 from lib.legacy.crops import ExtraContourCrops
+from lib.legacy.tasks import build_gated_tasks
 from lib.losses import boundary_loss
 from lib.segmenter import Segmenter
 from lib.training import CountRange, Recipe, run_training
-from lib.training.tasks import build_tasks
 
 ROWS, COLS = np.mgrid[:48, :68]
 
@@ -105,7 +105,7 @@ def test_the_learning_rate_reaches_the_boundary_network():
     changes = []
     for rate in (1e-3, 1e-6):
         model, scales = build_composite()
-        task = build_tasks(model, scales, RECIPE, None, nullcontext)["boundaries"]
+        task = build_gated_tasks(model, scales, RECIPE, None, nullcontext)["boundaries"]
         bias = model.extra_contours.output_conv.bias
         before, bias.grad = bias.item(), torch.ones(1)
         task.update_weights(rate, max_grad_norm=1)

@@ -62,21 +62,21 @@ def photos(tmp_path, monkeypatch):
         Image.fromarray(labels).save(f"photos/{idx}.png")
 
 
-def test_scoring_names_the_picture_first(photos, caplog):
+def test_evaluation_names_the_preview(photos, caplog):
     caplog.set_level("INFO")
     argv = ["--data_root=photos", "--base_model_weights=none", "--nspix=6", "--nworkers=0", "--out_dir=out"]
     eval_base_model.main(argv)
-    _, _, picture = caplog.messages[0].partition("ground-truth preview: ")
-    with Image.open(picture) as shown:
+    assert f"ground-truth preview: {Path('out', LABEL_SHEET)}" in caplog.messages
+    with Image.open(Path("out", LABEL_SHEET)) as shown:
         assert shown.width > 4 * WIDTH
 
 
-def test_training_names_the_picture_first(photos, caplog, base_weights):
+def test_training_names_the_preview(photos, caplog, base_weights):
     caplog.set_level("INFO")
     sizes = "--crop_size=30 --deepfdim=4 --nspix=6 --val_nspix=6 --train_iter=1"
     argv = ["--data_root=photos", f"--init_weights={base_weights}", *sizes.split()]
     argv += ["--nworkers=0", "--device=cpu", "--out_dir=out"]
     train_base_model.main(argv)
-    assert caplog.messages[0] == "ground-truth preview: out/pictures/labels.jpg"
+    assert f"ground-truth preview: {Path('out', LABEL_SHEET)}" in caplog.messages
     with Image.open("out/pictures/labels.jpg") as shown:
         assert shown.width > 4 * WIDTH

@@ -235,9 +235,10 @@ def test_bad_options(options, message, written_bsds, finished):
 def test_composite_after_base_model_with_the_default_folder(run_folder, composite_options, monkeypatch):
     monkeypatch.chdir(run_folder.parent)
     base = (run_folder / "best_model.pth").read_bytes()
-    train(train_optflow_composite_model, *SHORT, "--train_iter=1", **composite_options)
+    options = "--resume=auto", "--distill_steps=5"  # The second one has no effect, also when it is repeated.
+    train(train_optflow_composite_model, *SHORT, "--train_iter=1", *options, **composite_options)
     assert load_model(run_folder / "composite/best_model.pth").kind == "composite"
-    assert train(train_optflow_composite_model, "--resume=auto", "--train_iter=2").step == 2
+    assert train(train_optflow_composite_model, *options, "--train_iter=2").step == 2
     assert (run_folder / "best_model.pth").read_bytes() == base
 
 

@@ -32,7 +32,7 @@ def run(written_bsds, tmp_path_factory):
 def test_the_recipe_trains_a_model_like_fast(run):
     model, fast = load_model(run / "last_model.pth").model, load_model("fast").model
     assert model.pipeline == HALF_RESOLUTION
-    assert model.config() == fast.config()
+    assert model.config() | {"pipeline": None} == fast.config() | {"pipeline": None}
     torch.testing.assert_close(model.contours.state_dict(), fast.contours.state_dict())
     assert model.feature_extract.shortcut.abs().sum() > 1
 

@@ -80,6 +80,17 @@ def test_memory_is_bounded_and_crops_do_not_depend_on_their_order(monkeypatch):
     torch.testing.assert_close(fresh[indices[-1]], last, rtol=0, atol=0)
 
 
+def test_the_crop_size_does_not_depend_on_the_order_of_the_images():
+    scenes = [make_scene("depth", shape) for shape in ((60, 80), (336, 400))]
+    for ordered in (scenes, scenes[::-1]):
+        assert build_crops("depth", ordered, crop_size=320)[0]["gt_labels"].shape == (160, 160)
+
+
+@pytest.mark.parametrize(("available", "used"), [(0, 0), (2, 2), (3, 2), (6, 4), (7, 4), (12, 8)])
+def test_workers_never_share_a_stream_of_examples(available, used):
+    assert build_crops("depth", [make_scene("depth")]).limit_workers(available) == used
+
+
 def test_flow_examples_mix_real_frames_with_the_still_images():
     still = make_scene("flow")._replace(image_rgb=np.full((96, 128, 3), (255, 0, 0), np.uint8), extra=None)
     crops = build_crops("flow", [make_scene("flow")], [still], crop_size=96, batch_size=1)
