@@ -31,7 +31,7 @@ from lib.training.conclusion import conclude
 from lib.training.gain import RGB_ALONE
 from lib.training.recipe import Recipe, RunSettings
 from lib.training.run_folder import RunFolder
-from lib.training.train import TRAIN_SET, VALIDATION_METRICS, Datasets, Training
+from lib.training.state import TRAIN_SET, VALIDATION_METRICS, Datasets, Training
 from model import SuperpixelModel
 
 logger = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from lib.runtime.errors import RunError
 from lib.training import CountRange, Recipe, run_training
 from lib.training.contour_network import start_contour_network
 from lib.training.crops import ContourCrops, boundary_targets
+from lib.training.state import Training
 from lib.training.tasks import Task
-from lib.training.train import Training
 from model import ContourNetwork
 
 

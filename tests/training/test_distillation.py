@@ -15,8 +15,8 @@ from lib.runtime.pipeline_settings import HALF_RESOLUTION
 from lib.training import CountRange, Recipe
 from lib.training.distillation import DistillationCrops
 from lib.training.run_folder import read_log
+from lib.training.state import learning_rate
 from lib.training.tasks import build_tasks
-from lib.training.train import learning_rate
 
 OPTIONS = "--recipe cpu --distill_steps 6 --train_iter 8 --log_interval 100 --save_interval 3"
 OPTIONS += " --crop_size 64 --nspix 4 --val_nspix 8 --batchsize 2 --nworkers 0 --device cpu --precision fp32"

@@ -17,7 +17,7 @@ from lib.training.gain import describe_gain, describe_power, measure_gain
 from lib.training.narrowing import copy_strongest_channels
 from lib.training.optimizers import Muon, build_optimizers, orthogonalize, update_average
 from lib.training.run_folder import read_log
-from lib.training.train import learning_rate
+from lib.training.state import learning_rate
 from model import CompositeSSNModel, SSNModel
 from scenes import make_scenes
 
