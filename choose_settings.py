@@ -18,13 +18,10 @@ from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
 
 EXAMPLES = ("python %(prog)s --weights small --data_root data --out tuned.pth",)
-MAIN_OPTIONS = ("weights", "out")
 
 
 def build_parser() -> argparse.ArgumentParser:
-    parser = cli.Parser(
-        __doc__, usage="--weights FILE [options]", examples=EXAMPLES, main_options=MAIN_OPTIONS
-    )
+    parser = cli.Parser(__doc__, usage="--weights FILE [options]", examples=EXAMPLES)
     parser.add_argument(
         "--weights",
         type=weight_file,

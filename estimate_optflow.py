@@ -38,7 +38,6 @@ EXAMPLES = (
     "python %(prog)s --video clip.mp4 --consistency_check",
     "python %(prog)s --flow_files raft --method raft --video_name clip",
 )
-MAIN_OPTIONS = ("davis2017_root", "frames", "video", "flow_files", "out_dir")
 
 
 class Source(NamedTuple):
@@ -69,7 +68,6 @@ def build_parser() -> argparse.ArgumentParser:
         __doc__,
         usage="(--davis2017_root | --frames | --video | --flow_files) PATH [options]",
         examples=EXAMPLES,
-        main_options=MAIN_OPTIONS,
     )
     sources = parser.add_mutually_exclusive_group(required=True)
     sources.add_argument(

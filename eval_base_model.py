@@ -25,13 +25,8 @@ EXAMPLES = (
     "python %(prog)s --data_root data --extra depth --out_dir scores",
 )
 MAIN_OPTIONS = (
-    "bsds_root",
-    "davis2017_root",
-    "data_root",
-    "base_model_weights",
-    "nspix",
-    "compare",
-    "out_dir",
+    *("bsds_root", "data_root", "labels", "ignore_label", "davis2017_root", "davis_split", "extra"),
+    *("base_model_weights", "nspix", "compare", "metrics", "limit", "out_dir", "device"),
 )
 
 
@@ -42,28 +37,29 @@ def build_parser() -> argparse.ArgumentParser:
         examples=EXAMPLES,
         main_options=MAIN_OPTIONS,
     )
-    parser.add_argument(
+    data, model = parser.add_argument_group("data"), parser.add_argument_group("model")
+    data.add_argument(
         "--bsds_root", type=existing_dir, help="evaluate on BSDS500, from the folder that contains BSDS500/"
     )
-    parser.add_argument(
+    data.add_argument(
         "--bsds_split",
         choices=("train", "val", "test"),
         default="test",
         help="evaluate on this BSDS500 split",
     )
-    parser.add_argument(
+    data.add_argument(
         "--data_root",
         type=Path,
         help="evaluate on your own images with ground truth, from a folder or zip file; if it has split "
         "folders, only test is used",
     )
-    cli.add_shared(parser, *cli.FOLDER_OPTIONS, "davis2017_root")
+    cli.add_shared(data, *cli.FOLDER_OPTIONS, "davis2017_root")
     default = f"trained_models/{DEFAULT_BASE_WEIGHTS.name}"
-    cli.add_shared(parser, "base_model_weights", default=None, stored=default)
+    cli.add_shared(model, "base_model_weights", default=None, stored=default)
     text = f"The model is evaluated on RGB alone, and with these channels in the row {TRAINING_FREE}."
     group = parser.add_argument_group("extra channels of --data_root", text)
     cli.add_shared(group, "extra", "extra_bands", "extra_missing", "extra_weight")
-    add_evaluation_args(parser)
+    add_evaluation_args(parser, data)
     return parser
 
 

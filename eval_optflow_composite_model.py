@@ -33,13 +33,16 @@ EXAMPLES = (
     "python %(prog)s --data_root data --extra depth",
 )
 MAIN_OPTIONS = (
-    "davis2017_root",
-    "davis_optflow_folder",
-    "data_root",
-    "extra",
-    "comp_model_weights",
-    "nspix",
-    "out_dir",
+    *("data_root", "ignore_label", "davis2017_root", "davis_optflow_folder", "davis_split"),
+    *(
+        "comp_model_weights",
+        "extra",
+        "extra_missing",
+        "nspix",
+        "eval_iou_ignore_background",
+        "out_dir",
+        "device",
+    ),
 )
 
 
@@ -50,22 +53,23 @@ def build_parser() -> argparse.ArgumentParser:
         examples=EXAMPLES,
         main_options=MAIN_OPTIONS,
     )
+    data, model = parser.add_argument_group("data"), parser.add_argument_group("model")
     root = (
         "evaluate on your own images with ground truth, from a folder or zip file; if it has split folders, "
         "only test is used; needs --extra"
     )
-    parser.add_argument("--data_root", type=Path, help=root)
-    cli.add_shared(parser, *cli.FOLDER_OPTIONS)
-    cli.add_shared(parser, "davis2017_root", "davis_optflow_folder", "optflow_method")
+    data.add_argument("--data_root", type=Path, help=root)
+    cli.add_shared(data, *cli.FOLDER_OPTIONS)
+    cli.add_shared(data, "davis2017_root", "davis_optflow_folder", "optflow_method")
     composite = f"trained_models/{DEFAULT_COMPOSITE_WEIGHTS.name} for optical flow, no composite for --extra"
-    cli.add_shared(parser, "comp_model_weights", default=None, stored=composite)
+    cli.add_shared(model, "comp_model_weights", default=None, stored=composite)
     base = (
         f"the base model of the composite, or trained_models/{DEFAULT_BASE_WEIGHTS.name} without a composite"
     )
-    cli.add_shared(parser, "base_model_weights", default=None, stored=base)
+    cli.add_shared(model, "base_model_weights", default=None, stored=base)
     extra = parser.add_argument_group("optical flow and other extra channels", cli.FROM_WEIGHTS)
     cli.add_shared(extra, *cli.CHANNEL_OPTIONS, "extra_weight")
-    add_evaluation_args(parser)
+    add_evaluation_args(parser, data)
     return parser
 
 

@@ -18,13 +18,10 @@ EXAMPLES = (
     "python %(prog)s --weights small --out small.onnx",
     "python %(prog)s --weights contour --out contour.safetensors",
 )
-MAIN_OPTIONS = ("weights", "out")
 
 
 def build_parser() -> argparse.ArgumentParser:
-    parser = cli.Parser(
-        __doc__, usage="--weights FILE --out FILE", examples=EXAMPLES, main_options=MAIN_OPTIONS
-    )
+    parser = cli.Parser(__doc__, usage="--weights FILE --out FILE", examples=EXAMPLES)
     parser.add_argument(
         "--weights",
         type=weight_file,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -11,18 +12,14 @@ from typing import Any
 import lib
 from lib import cli
 from lib.cli.datasets import hold_out, open_training_sets
-from lib.cli.training import (
-    add_training_args,
-    choose_length,
-    describe_recipes,
-    parse_training_args,
-    train_as_given,
-)
+from lib.cli.resolution import TrainingOptions, resolve_options
+from lib.cli.training import add_training_args, describe_recipes, open_run
 from lib.cli.types import BOOL, FLAG, existing_dir, positive_int, weight_file
 from lib.runtime.defaults import (
     BASE,
     DEFAULT_BASE_WEIGHTS,
     DEFAULT_COLOR_SCALE,
+    DEFAULT_N_LEARNED_FEATURES,
     DISTANCES,
     N_MID_CHANNELS,
     NO_NETWORK,
@@ -89,7 +86,7 @@ RECIPES = {
         "batchsize": 8,
         "lr": 1e-2,
         "warmup_share": 0.02,
-        "train_iter": None,  # see `choose_length`
+        "train_iter": None,  # depends on the number of images
         "test_interval": None,
         "log_interval": 50,
         "val_nspix": 100,
@@ -114,7 +111,10 @@ EXAMPLES = (
     "python %(prog)s --bsds_root BSR --recipe cpu",
     "python %(prog)s --data_root data --recipe adapt --out_dir log_data",
 )
-MAIN_OPTIONS = ("recipe", "out_dir", "train_iter", "batchsize", "resume", "device")
+MAIN_OPTIONS = (
+    *("bsds_root", "data_root", "val_data_root", "labels", "ignore_label", "init_weights"),
+    *("recipe", "train_iter", "batchsize", "lr", "device", "resume", "out_dir"),
+)
 
 
 def build_parser() -> cli.Parser:
@@ -124,85 +124,16 @@ def build_parser() -> cli.Parser:
         examples=EXAMPLES,
         main_options=MAIN_OPTIONS,
     )
-    add_data_args(parser)
-    cli.add_shared(parser, "davis2017_root")
-    cli.add_shared(parser, "davis_split", default="val")
-    parser.add_argument(
-        "--eval_on_davis",
-        **BOOL,
-        help="also validate on DAVIS; default: True if --davis2017_root is given",
-    )
-    add_training_args(parser, RECIPES, n_annotations=4, trained=False)
-    parser.add_argument(
-        "--distance",
-        choices=DISTANCES,
-        default="euclidean",
-        help="use this distance in the clustering; the paper uses squared",
-    )
-    parser.add_argument(
-        "--sees_position",
-        **BOOL,
-        default=True,
-        help="give the network the pixel position as input in addition to color, as in the paper",
-    )
-    parser.add_argument(
-        "--padding_mode",
-        choices=PADDING_MODES,
-        default="zeros",
-        help="pad the convolutions with zeros, as in the paper, or replicate the nearest pixel; the "
-        "checkpoint stores the mode",
-    )
-    parser.add_argument(
-        "--init_weights",
-        type=weight_file,
-        metavar="FILE",
-        help="fine-tune this checkpoint of a base model, which also supplies --color_scale and "
-        "--pos_scale; without it, training starts from random weights, with scales of "
-        f"{DEFAULT_COLOR_SCALE} and {START_POS_SCALE}",
-    )
-    parser.add_argument(
-        "--teacher",
-        type=weight_file,
-        metavar="FILE",
-        help="distill the learned features of this base model, in addition to the supervised loss; it "
-        "also supplies --color_scale and --pos_scale",
-    )
-    parser.add_argument(
-        "--half_resolution",
-        **BOOL,
-        default=False,
-        help="work at half resolution, with the settings of the pretrained model fast; not used in "
-        "fine-tuning",
-    )
-    parser.add_argument(
-        "--architecture",
-        metavar="NAME",
-        help="use this feature network: ssn (that of the paper), unet, or one that you have added to "
-        "lib/networks, see docs/method.md; default: unet with --half_resolution, else ssn",
-    )
-    parser.add_argument(
-        "--detector",
-        type=weight_file,
-        metavar="FILE",
-        help="copy the boundary detector from this checkpoint, unless --init_weights has one; 'none' copies "
-        "nothing; see --contour_crops for training it",
-    )
-    parser.add_argument(
-        "--n_mid_channels",
-        type=positive_int,
-        help="use this many hidden channels; half as many are about 2.5 times faster; default: "
-        f"from --init_weights, else {N_MID_CHANNELS}",
-    )
-    cli.add_shared(parser, "device")
+    data, model = parser.add_argument_group("data"), parser.add_argument_group("model")
+    add_data_args(data)
+    add_model_args(model)
+    add_training_args(parser, RECIPES, data, model)
     describe_recipes(parser, RECIPES)
     return parser
 
 
-def add_data_args(parser: cli.Parser) -> None:
-    """Add the options that choose the training data."""
-    data = parser.add_argument_group(
-        "training data (give one of --bsds_root, --data_root and --synthetic_data)"
-    )
+def add_data_args(data: argparse._ActionsContainer) -> None:
+    """Add the options that choose the training and validation data."""
     data.add_argument(
         "--bsds_root", type=existing_dir, help="train on BSDS500, from the folder that contains BSDS500/"
     )
@@ -229,61 +160,157 @@ def add_data_args(parser: cli.Parser) -> None:
         **FLAG,
         help="repeat one batch of synthetic images, to measure the speed without a data loader",
     )
+    cli.add_shared(data, "davis2017_root")
+    cli.add_shared(data, "davis_split", default="val")
+    data.add_argument(
+        "--eval_on_davis", **BOOL, help="also validate on DAVIS; default: True if --davis2017_root is given"
+    )
+
+
+def add_model_args(model: argparse._ActionsContainer) -> None:
+    """Add the options that choose the networks, and the inference settings that the checkpoint stores."""
+    model.add_argument(
+        "--distance",
+        choices=DISTANCES,
+        default="euclidean",
+        help="use this distance in the clustering; the paper uses squared",
+    )
+    model.add_argument(
+        "--sees_position",
+        **BOOL,
+        default=True,
+        help="give the network the pixel position as input in addition to color, as in the paper",
+    )
+    model.add_argument(
+        "--padding_mode",
+        choices=PADDING_MODES,
+        default="zeros",
+        help="pad the convolutions with zeros, as in the paper, or replicate the nearest pixel; the "
+        "checkpoint stores the mode",
+    )
+    model.add_argument(
+        "--init_weights",
+        type=weight_file,
+        metavar="FILE",
+        help="fine-tune this checkpoint of a base model, which also supplies --color_scale and "
+        "--pos_scale; without it, training starts from random weights, with scales of "
+        f"{DEFAULT_COLOR_SCALE} and {START_POS_SCALE}",
+    )
+    model.add_argument(
+        "--teacher",
+        type=weight_file,
+        metavar="FILE",
+        help="distill the learned features of this base model, in addition to the supervised loss; it "
+        "also supplies --color_scale and --pos_scale",
+    )
+    model.add_argument(
+        "--half_resolution",
+        **BOOL,
+        default=False,
+        help="work at half resolution, with the settings of the pretrained model fast; not used in "
+        "fine-tuning",
+    )
+    model.add_argument(
+        "--architecture",
+        metavar="NAME",
+        help="use this feature network: ssn (that of the paper), unet, or one that you have added to "
+        "lib/networks, see docs/method.md; default: unet with --half_resolution, else ssn",
+    )
+    model.add_argument(
+        "--detector",
+        type=weight_file,
+        metavar="FILE",
+        help="copy the boundary detector from this checkpoint, unless --init_weights has one; 'none' copies "
+        "nothing; see --contour_crops for training it",
+    )
+    model.add_argument(
+        "--n_mid_channels",
+        type=positive_int,
+        help="use this many hidden channels; half as many are about 2.5 times faster; default: "
+        f"from --init_weights, else {N_MID_CHANNELS}",
+    )
+    model.add_argument(
+        "--val_niter",
+        type=positive_int,
+        default=7,  # more accurate and more compact than 5; 3 % slower
+        help="run this many clustering iterations in validation; the checkpoint stores it for inference",
+    )
+    cli.add_shared(model, "deepfdim", default=DEFAULT_N_LEARNED_FEATURES)
+    cli.add_shared(model, "color_scale", "pos_scale", "fine_factor", "merge_pos_scale", stored=None)
 
 
 def main(argv: Sequence[str] | None = None) -> lib.Training:
-    args, resume = parse_training_args(build_parser(), argv, RECIPES)
+    args = resolve_options(build_parser(), argv, RECIPES)
     import torch
 
     device = lib.resolve_device(args.device)
-    train_set, validation_sets = open_data(args, resume)
-    if cli.uses_davis(args):
-        validation_sets["davis"] = cli.open_dataset(args, "davis2017_root", args.davis_split)
-
-    choose_length(args, len(train_set), MIN_ADAPT_STEPS)
-
+    train_set, validation_sets = open_data(args)
     torch.manual_seed(args.seed)
-    is_new = not resume and not args.init_weights
-    start, teacher = build_models(args, train_set) if is_new else load_models(args, resume)
-    if args.detector and start.model.contours is None and not resume:
-        start = copy_detector(start, args.detector)
-    elif "detector" in args.explicit and not resume:
-        logger.warning("--detector is not used, because --init_weights has a boundary detector")
-    if args.distill_steps >= args.train_iter and not resume:
-        logger.warning("the run never trains on the ground truth; set --distill_steps below --train_iter")
-    scales = cli.choose_scales(start.scales, args)
-    args.n_mid_channels = start.model.config()["n_mid_channels"]  # stored in checkpoints
-    args.color_scale, args.pos_scale = scales.color_scale, scales.pos_scale  # stored in checkpoints
-    is_adapting = args.recipe == "adapt"
-    if is_adapting and not start.model.is_adapted:
-        if start.model.contours is None:
-            raise InputError(f"--recipe adapt needs a boundary detector, which {args.init_weights} lacks")
-        start = lib.build_adapted_model(start)
+    start, teacher = prepare_models(args, train_set)
+    model, scales = start.model, start.scales
     has_start = bool(args.init_weights) and Path(args.init_weights).exists()  # a resumed run may lack it
-    return train_as_given(
+    with open_run(
         args,
-        start._replace(scales=scales),
-        resume,
+        start,
+        choose_tasks(args),
+        min_steps=MIN_ADAPT_STEPS,
+        from_model={
+            "n_mid_channels": model.n_mid_channels,
+            "val_niter": model.n_iter,
+            "color_scale": scales.color_scale,
+            "pos_scale": scales.pos_scale,
+        },
         train_set=train_set,
         validation_sets=validation_sets,
         score=f"{next(iter(validation_sets))}_asa",
         device=device,
         teacher=teacher and teacher.model,
         reference=lib.load_model(args.init_weights).model if has_start else None,
-        is_trained=has_start and not resume and not is_adapting,
+        is_trained=has_start and not args.checkpoint and args.recipe != "adapt",
+    ) as run:
+        lib.train(run)
+    return run
+
+
+def choose_tasks(args: TrainingOptions) -> list[type[lib.Task]]:
+    """Return what the run trains; see lib/training/tasks.py."""
+    if args.recipe == "adapt":
+        return [lib.FusionTask]
+    tasks: list[type[lib.Task]] = [lib.DistillationTask] if args.distill_steps else []
+    tasks.append(lib.SlicTask)
+    if args.contour_crops:
+        tasks.append(lib.DetectorTask)
+    if args.distill_steps >= (args.train_iter or math.inf) and not args.checkpoint:
+        logger.warning("the run never trains on the ground truth; set --distill_steps below --train_iter")
+    return tasks
+
+
+def prepare_models(args: TrainingOptions, train_set: Any) -> tuple[lib.LoadedModel, lib.LoadedModel | None]:
+    """Return the model that the run starts from, and its teacher."""
+    start, teacher = (
+        load_models(args) if args.checkpoint or args.init_weights else build_models(args, train_set)
     )
+    if start.model.contours is not None:
+        args.warn_unused(["detector"], "--init_weights has a boundary detector")
+    elif args.detector and not args.checkpoint:
+        start = copy_detector(start, args.detector)
+    if args.recipe == "adapt" and not start.model.is_adapted:
+        if start.model.contours is None:
+            raise InputError(f"--recipe adapt needs a boundary detector, which {args.init_weights} lacks")
+        start = lib.build_adapted_model(start, fusion_architecture=args.fusion_architecture or "unet")
+    elif args.recipe == "adapt":
+        args.warn_unused(["fusion_architecture"], "the run continues an adapted model")
+    return start._replace(scales=cli.choose_scales(start.scales, args)), teacher
 
 
-def load_models(
-    args: argparse.Namespace, resume: Path | None
-) -> tuple[lib.LoadedModel, lib.LoadedModel | None]:
+def load_models(args: TrainingOptions) -> tuple[lib.LoadedModel, lib.LoadedModel | None]:
     """Load the model of a resumed or fine-tuning run, and its teacher."""
-    if resume:
-        start = lib.load_model(resume)
+    if args.checkpoint:
+        start = lib.load_model(args.checkpoint)
     else:
         start = load_base_network(args, "init_weights", **network_settings(args))
-        args.distill_steps = 0  # Distillation alone would overwrite the initial weights.
-    start.model.n_iter = args.val_niter = args.val_niter or start.model.n_iter
+        args.warn_unused(["half_resolution"], "the run starts from --init_weights")
+    start.model.n_iter = args.val_niter or start.model.n_iter
     return start, load_base_network(args, "teacher") if args.teacher else None
 
 
@@ -339,23 +366,39 @@ def load_base_network(args: argparse.Namespace, option: str, **settings: object)
     return loaded
 
 
-def open_data(args: argparse.Namespace, resume: Path | None) -> tuple[Any, dict[str, Any]]:
+def open_data(args: TrainingOptions) -> tuple[Any, dict[str, Any]]:
     """Open the training set, and the validation sets by name; the first one chooses the best model."""
     sources = [args.bsds_root, args.data_root, args.synthetic_data or None]
     if sum(source is not None for source in sources) != 1:
         raise InputError("give one of --bsds_root, --data_root and --synthetic_data")
     if args.val_data_root and not args.data_root:
         raise InputError("--val_data_root needs --data_root")
-    if args.synthetic_data:
-        return lib.SyntheticDataset(N_SYNTHETIC_IMAGES), {"synthetic": lib.SyntheticDataset(1)}
-    if args.data_root:
-        train_set, val_set = open_training_sets(args, resume)
-        return train_set, {"val": val_set}
+    train_set, validation_sets = open_bsds(args) if args.bsds_root else open_other_data(args)
+    if cli.uses_davis(args):
+        validation_sets["davis"] = cli.open_dataset(args, "davis2017_root", args.davis_split)
+    else:
+        args.warn_unused(["davis2017_root", "davis_split"], "the run does not validate on DAVIS")
+    return train_set, validation_sets
+
+
+def open_bsds(args: TrainingOptions) -> tuple[Any, dict[str, Any]]:
+    """Open BSDS500. A run that trains on val is validated on held-out images."""
     data = cli.open_dataset(args, "bsds_root", *args.bsds_splits)
     if "val" not in args.bsds_splits:
+        args.warn_unused(["hold_out"], "the data has a validation set")
         return data, {"bsds_val": cli.open_dataset(args, "bsds_root", "val")}
-    train_set, held_out = hold_out(args, data, resume)
+    train_set, held_out = hold_out(args, data, args.checkpoint)
     return train_set, {"bsds_held_out": held_out}
+
+
+def open_other_data(args: TrainingOptions) -> tuple[Any, dict[str, Any]]:
+    """Open --data_root, or make synthetic images."""
+    args.warn_unused(["bsds_splits"], "the run has no --bsds_root")
+    if args.synthetic_data:
+        args.warn_unused(["hold_out", "nworkers", "data_on_device"], "--synthetic_data repeats one batch")
+        return lib.SyntheticDataset(N_SYNTHETIC_IMAGES), {"synthetic": lib.SyntheticDataset(1)}
+    train_set, val_set = open_training_sets(args, args.checkpoint)
+    return train_set, {"val": val_set}
 
 
 if __name__ == "__main__":

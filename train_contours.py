@@ -32,7 +32,6 @@ RECIPE: dict[str, Any] = {  # that of earlier versions, whose runs go on
 }
 
 EXAMPLES = ("python %(prog)s --data_root data --init_weights contour --train_iter 200",)
-MAIN_OPTIONS = ("weights", "init_weights", "train_iter", "out_dir")
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -40,7 +39,6 @@ def build_parser() -> argparse.ArgumentParser:
         __doc__,
         usage="[--bsds_root DIR | --data_root DIR] [options]",
         examples=EXAMPLES,
-        main_options=MAIN_OPTIONS,
     )
     data = parser.add_argument_group("training data (give one of --bsds_root and --data_root)")
     data.add_argument(
@@ -121,10 +119,11 @@ def main(argv: Sequence[str] | None = None) -> Path:
             else:
                 dataset = open_without_test_split(args, resume)
             loaded.model.requires_grad_(False)  # the features are frozen
-            training = lib.run_training(
+            with lib.open_run(
                 loaded.model,
                 loaded.scales,
                 Recipe(**RECIPE, n_steps=args.train_iter, seed=args.seed),
+                tasks=[lib.DetectorTask],
                 train_set=dataset,
                 validation_sets={},
                 score="",
@@ -137,7 +136,8 @@ def main(argv: Sequence[str] | None = None) -> Path:
                 log_interval=50,
                 test_interval=args.train_iter,
                 n_workers=args.nworkers,
-            )
+            ) as training:
+                lib.train(training)
             if not training.has_ended():
                 raise Stop(signal.SIGTERM)
             if training.is_outdated():

@@ -7,11 +7,11 @@ paper, uses no boundary map, and gives only about the requested number of superp
 
 from collections.abc import Sequence
 
+from benchmarks.scoring import mean_scores
 from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.bsds import BSDSDataset
-from lib.evaluation.evaluate import mean_scores
 from lib.evaluation.methods import NetworkMethod, list_runs
 from lib.evaluation.tables import Row, markdown_table
 from lib.metrics.definitions import ALL_METRICS

@@ -12,10 +12,11 @@ from pathlib import Path
 import numpy as np
 from skimage.segmentation import felzenszwalb
 
+from benchmarks.scoring import mean_scores
 from lib import cli
 from lib.cli.types import FLAG, existing_dir, positive_int, weight_file
 from lib.datasets.folder import FolderDataset
-from lib.evaluation.evaluate import mean_scores, measure_seconds
+from lib.evaluation.evaluate import measure_seconds
 from lib.evaluation.methods import SLIC, Baseline, NetworkMethod, list_runs
 from lib.evaluation.tables import Row, markdown_table
 from lib.metrics.definitions import ALL_METRICS

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from benchmarks.scoring import mean_scores
 from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.bsds import BSDSDataset
-from lib.evaluation.evaluate import mean_scores
 from lib.evaluation.methods import SEEDS, SLIC, Method, NetworkMethod, check_ximgproc, list_runs
 from lib.evaluation.tables import Row, group, markdown_table
 from lib.metrics.definitions import ALL_METRICS

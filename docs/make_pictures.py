@@ -7,10 +7,13 @@ import re
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import h5py
 import numpy as np
 from matplotlib import colormaps
+from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator
 from PIL import Image, ImageOps
 from skimage.data import astronaut, chelsea, coffee, rocket, stereo_motorcycle
 from skimage.transform import resize
@@ -26,7 +29,7 @@ from lib.files.videos import open_video
 from lib.metrics import score_label_maps
 from lib.optflow.estimation import estimate_flow
 from lib.outputs.drawing import draw_boundaries, draw_flow, draw_label_colors, draw_names
-from lib.outputs.plots import plot_accuracy_time, save_figure
+from lib.outputs.plots import save_figure
 from lib.runtime.defaults import (
     DEFAULT_BASE_WEIGHTS,
     DEFAULT_COMPOSITE_WEIGHTS,
@@ -43,6 +46,7 @@ GAP = 6  # pixels between two panels
 PANEL_SHAPE = 264, 440
 MAX_BYTES = 290_000  # of a JPEG file
 OBJECT_COLOR, ERROR_COLOR = (40, 140, 255), (255, 45, 30)
+OUR_COLOR = "#d55e00"  # in plots
 
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
 HORSE_FRAME = 15
@@ -174,6 +178,37 @@ def make_accuracy_time() -> None:
     curve = [name for name in points if name.split()[0] == DEFAULT_MODEL]
     figure = plot_accuracy_time(points, highlighted=f"{DEFAULT_MODEL} (ours)", y_label=y_label, curve=curve)
     save_figure(figure, DOCS_DIR / "accuracy_time.png")
+
+
+def plot_accuracy_time(
+    points: Mapping[str, tuple[float, float]], *, highlighted: str, y_label: str, curve: Sequence[str] = ()
+) -> Figure:
+    """Plot a labeled point (seconds, accuracy) for each method on a logarithmic time axis.
+
+    A line connects the points that `curve` names, which are settings of the `highlighted` method.
+    """
+    figure = Figure(figsize=(7.5, 4), layout="constrained")
+    axes: Any = figure.add_subplot(xscale="log")
+    if curve:
+        axes.plot(*zip(*sorted(points[name] for name in curve), strict=True), color=OUR_COLOR, linewidth=2)
+    for name, point in points.items():
+        is_ours = name == highlighted or name in curve
+        color = OUR_COLOR if is_ours else "0.25"
+        size, weight = (13, "bold") if name == highlighted else (8, "normal")
+        axes.plot(*point, "o", color=color, markersize=size)
+        # Labels to the upper left avoid the rising curve, and the labels of close competitors.
+        offset, alignment = ((8, 15), "right") if is_ours else ((0, -15), "center")
+        style = {"color": color, "weight": weight, "size": 12, "ha": alignment, "va": "center"}
+        axes.annotate(name, point, offset, textcoords="offset points", **style)
+    axes.margins(0.15)
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.xaxis.set_minor_formatter("")
+    axes.set_xlabel("Seconds per image on a CPU (log scale)", fontsize=12)
+    axes.set_ylabel(y_label, fontsize=12)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(color="0.9")
+    return figure
 
 
 def read_table(page: str, heading: str) -> list[dict[str, str]]:

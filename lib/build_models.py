@@ -52,7 +52,7 @@ def build_channel_composite(base: LoadedModel, n_extra_channels: int, **argument
 def build_adapted_model(base: LoadedModel, **arguments: Any) -> LoadedModel:
     """Add a fusion network that takes RGB alone to a trained base model with a boundary detector."""
     # The settings were chosen on held-out training images of aerial, histology, nuclei and retina datasets.
-    fusion = {"n_extra_features": 6, "embedding_weight": 100.0, "boundary_weight": 4.0}
+    fusion: dict[str, Any] = {"n_extra_features": 6, "embedding_weight": 100.0, "boundary_weight": 4.0}
     return base._replace(model=FusionSSNModel.on_top_of(base.model, n_extra_channels=0, **fusion | arguments))
 
 

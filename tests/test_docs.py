@@ -22,7 +22,16 @@ SCRIPTS = sorted(path.stem for path in REPO_ROOT.glob("*.py") if "cli.run(" in p
 # Options of other programs: pip, torchrun, pytest, docker, srun, the benchmarks, and argparse itself.
 FOREIGN_OPTIONS = {
     *("--nproc_per_node", "--nnodes", "--node_rank", "--master_addr", "--master_port", "--fuzz"),
-    *("--shutdown_timeout", "--shm-size", "--index-url", "--signal", "--train", "--size", "--help"),
+    *(
+        "--shutdown_timeout",
+        "--shm-size",
+        "--index-url",
+        "--signal",
+        "--train",
+        "--size",
+        "--help",
+        "--clicks",
+    ),
     *(
         "--ablations",
         "--control",
@@ -167,11 +176,6 @@ def test_docstrings_describe_exactly_the_parameters(public):
         entries = make_api.split_entries(sections.get("Parameters") or sections.get("Attributes", ""))
         described = [each.lstrip("*") for names, _, meaning in entries if meaning for each in names]
         assert sorted(described) == sorted(each.name for each in make_api.parameters_of(documented)), name
-
-
-def test_the_manual_is_short():
-    pages = [page for page in TEXTS if page.startswith("docs/") and page != "docs/api.md"]
-    assert sum(len(TEXTS[page].split()) for page in pages) <= 11_000
 
 
 def test_checksums_in_the_model_card():

@@ -79,7 +79,7 @@ def test_installed_command(site, tmp_path):
     assert (tmp_path / "overlays" / "a.png").is_file()
     lines = run_apart([*program, "--save_labels", "cat.h5"], tmp_path, site)  # the demo image
     assert "200 superpixels requested, 200 measured" in lines[-1]
-    text = " ".join(run_apart([*program, "--help"], tmp_path, site))
+    text = " ".join(run_apart([*program, "--help_all"], tmp_path, site))
     assert {"--base_model_weights", "--comp_model_weights", "--extra", "--optflow_data"} <= set(text.split())
 
 
@@ -135,6 +135,6 @@ def test_one_version_everywhere():
 
 def test_the_workflow_has_the_steps_of_the_ci():
     workflow = (REPO_ROOT / ".github/workflows/tests.yml").read_text()
-    commands = r"^(?:test_command=')?((?:pip install|python -m pytest|ruff|mypy).*?)'?(?: & #.*)?$"
+    commands = r"^(?:test_command=')?((?:pip install|python -m pytest|python .ci|ruff|mypy).*?)'?(?: & #.*)?$"
     for command in re.findall(commands, (REPO_ROOT / ".ci/run").read_text(), re.MULTILINE):
         assert f"- run: {command}\n" in workflow

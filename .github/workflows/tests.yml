@@ -33,6 +33,7 @@ jobs:
       - run: python -m pytest -m integration
       - run: ruff check .
       - run: ruff format --check .
+      - run: python .ci/check_wording.py
       - run: mypy
       - name: Install the package, and use it where the checkout is not importable
         run: pip install "$GITHUB_WORKSPACE" && ssn-superpixels --nspix 100 --out cat.png

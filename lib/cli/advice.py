@@ -46,8 +46,9 @@ def inference_command(
 ) -> str:
     """Return a command that applies a checkpoint to the first validation image or video."""
     dataset = training.validation_sets.get(training.scored_name)
-    has_files = isinstance(dataset, lib.FileDataset) and not _is_archive(args)
-    image = dataset.image_files[0] if dataset is not None and has_files else None
+    root = getattr(args, "val_data_root", None) or args.data_root
+    is_archive = bool(root) and Path(root).is_file()
+    image = dataset.image_files[0] if isinstance(dataset, lib.FileDataset) and not is_archive else None
     words: list[Any] = []
     if with_extra and not args.data_root:
         words += [image.parent if image else REPO_ROOT / "demo/clip", "--flow"]
@@ -64,14 +65,5 @@ def inference_command(
         words.append(REPO_ROOT / "demo/cat.jpg")
     is_composite = with_extra and weights != args.base_model_weights
     words += ["--comp_model_weights" if is_composite else "--base_model_weights", weights]
-    return shlex.join(["python", *map(_shorten, [REPO_ROOT / "segment.py", *words])])
-
-
-def _is_archive(args: argparse.Namespace) -> bool:
-    root = getattr(args, "val_data_root", None) or args.data_root
-    return bool(root) and Path(root).is_file()
-
-
-def _shorten(word: Any) -> str:
-    """Return a word of a command. A path within the working directory becomes relative."""
-    return str(word).removeprefix(f"{Path.cwd()}{os.sep}")
+    here = f"{Path.cwd()}{os.sep}"  # Paths within the working directory become relative.
+    return shlex.join(str(word).removeprefix(here) for word in ["python", REPO_ROOT / "segment.py", *words])

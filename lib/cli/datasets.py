@@ -6,7 +6,7 @@ import argparse
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import lib
 from lib.cli.options import open_dataset
@@ -69,9 +69,9 @@ def hold_out(
     is_own = bool(args.data_root) and not resume  # Version 1.1.0 held out every tenth image of any dataset.
     # A run of less than one epoch is only a trial, and needs no large validation set.
     is_trial = bool(args.train_iter) and args.train_iter * args.batchsize < len(dataset)
-    args.hold_out = args.hold_out or ("auto" if is_own and not is_trial else HOLD_OUT_EVERY)
+    every: Any = args.hold_out or ("auto" if is_own and not is_trial else HOLD_OUT_EVERY)
     before = lib.read_checkpoint(resume).get("validation_images", ()) if resume else ()
-    return lib.hold_out(dataset, args.hold_out, before, in_blocks=is_own)
+    return lib.hold_out(dataset, every, before, in_blocks=is_own)
 
 
 def _open_folder(args: argparse.Namespace, option: str) -> lib.FolderDataset:

@@ -66,8 +66,8 @@ class Parser(argparse.ArgumentParser):
     """Argument parser that shows defaults and reports an error in one line with status 2.
 
     Every parser has `--version` and `--quiet`. They are no settings of a run: parsed options lack them.
-    The help shows the one-line `usage`, the `examples`, the description, and then the options, starting with
-    those that `main_options` names.
+    The help shows the one-line `usage`, the `examples`, the description, and then the options. With
+    `main_options`, `--help` lists only these, and `--help_all` lists all.
     """
 
     known: Sequence[str] = ()  # options of the script that runs
@@ -87,7 +87,12 @@ class Parser(argparse.ArgumentParser):
             prog, f"%(prog)s {usage}", description, formatter_class=_HelpFormatter, allow_abbrev=False
         )
         self._optionals.title = "other options"
-        self.main_group, self._main_options = self.add_argument_group("main options"), main_options
+        self._main_options = main_options
+        if main_options:
+            help = "show all options and exit"
+            self.add_argument(
+                "--help_all", action=_ShowAllOptions, nargs=0, help=help, default=argparse.SUPPRESS
+            )
         help = "print the versions and exit"
         self.add_argument("--version", action=_ShowVersions, nargs=0, help=help, default=argparse.SUPPRESS)
         help = "log only results, warnings and errors, and hide progress bars"
@@ -118,18 +123,30 @@ class Parser(argparse.ArgumentParser):
         described, separator, default = (action.help or "").partition("; default: ")
         action.help = f"{described}; {text}{separator}{default}"
 
-    def format_help(self) -> str:
-        """Show the main options first, and the options without a group last."""
-        main = [self._option_string_actions[f"--{name}"] for name in self._main_options]
-        for group in self._action_groups:
-            group._group_actions[:] = [action for action in group._group_actions if action not in main]
-        self.main_group._group_actions.extend(main)
-        general = [self._positionals, self._optionals]
-        self._action_groups.sort(key=lambda group: group in general)  # these last
-        return super().format_help()
+    def format_help(self, *, shows_all: bool = False) -> str:
+        """Return the help with the main options or with all. The options without a group come last."""
+        is_short = bool(self._main_options) and not shows_all
+        formatter = self._get_formatter()
+        formatter.add_usage(self.usage, [], [])
+        formatter.add_text(self.description)
+        for group in sorted(self._action_groups, key=lambda group: group is self._optionals):
+            formatter.start_section(group.title)
+            formatter.add_text(None if is_short else group.description)
+            for action in group._group_actions:
+                if not is_short or action.dest in self._main_options:
+                    formatter.add_argument(action)
+            formatter.end_section()
+        formatter.add_text("--help_all lists all options." if is_short else None)
+        return formatter.format_help()
 
     def error(self, message: str) -> NoReturn:
         self.exit(2, f"{self.prog}: error: {_in_one_line(message)}\n" if is_first_rank() else None)
+
+
+class _ShowAllOptions(argparse.Action):
+    def __call__(self, parser, namespace, values, option_string=None) -> None:
+        print(parser.format_help(shows_all=True), end="")
+        parser.exit()
 
 
 class _ShowVersions(argparse.Action):

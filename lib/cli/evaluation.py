@@ -86,16 +86,16 @@ class _Evaluation:
     )
 
 
-def add_evaluation_args(parser: argparse.ArgumentParser) -> None:
-    """Add the options of DAVIS, superpixels, metrics, compared methods, output files and device."""
-    add_shared(parser, "davis_split", default="test")
-    add_options(parser, _Evaluation, "eval_on_davis")
-    add_shared(parser, "device", "precision")
+def add_evaluation_args(parser: argparse.ArgumentParser, data: argparse._ActionsContainer) -> None:
+    """Add the options of superpixels, metrics and output files, and those of DAVIS to the group `data`."""
+    add_shared(data, "davis_split", default="test")
+    add_options(data, _Evaluation, "eval_on_davis")
     group = parser.add_argument_group("superpixels", FROM_WEIGHTS)
     add_shared(group, "nspix", default=[200], **SEVERAL)
     add_shared(group, "pos_scale", **SEVERAL)
     add_shared(group, *SPIXEL_OPTIONS)
     group = parser.add_argument_group("evaluation")
+    add_shared(group, "device", "precision")
     add_fields(group, RunSettings, "ignore_background", "n_workers")
     add_options(group, _Evaluation, "compare", "metrics", "limit", "protocol", "out_dir")
     add_options(group.add_mutually_exclusive_group(), _Evaluation, "resume", "overwrite")

@@ -52,6 +52,10 @@ def _rgb_color(text: str) -> tuple[int, ...]:
         raise argparse.ArgumentTypeError(f"expected the name of a color or #rrggbb, got {text!r}") from None
 
 
+_MAIN_OPTIONS = (
+    *("nspix", "levels", "out", "base_model_weights", "comp_model_weights", "extra", "extra_missing", "flow"),
+    *("value_range", "temporal", "save_labels", "device"),
+)
 _IMAGES = "segment these image files, folders (recursively) or patterns such as '*.jpg', or one video"
 
 
@@ -244,9 +248,11 @@ class InferenceParser(Parser):
     def __init__(
         self, description: str | None, *, examples: Sequence[str], demo_image: Path, weights: str
     ) -> None:
-        super().__init__(description, usage="[IMAGE ... | VIDEO] [options]", examples=examples)
+        super().__init__(
+            description, usage="[IMAGE ... | VIDEO] [options]", examples=examples, main_options=_MAIN_OPTIONS
+        )
         self._negative_number_matcher = re.compile(r"-\.?\d")  # The point -3,4 is a value, not an option.
-        first = self.main_group
+        first = self.add_argument_group("main options")
         add_shared(first.add_mutually_exclusive_group(), "nspix", "levels")
         add_options(first, _Sources, "out")
         add_shared(first, weights)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
@@ -256,11 +256,10 @@ def add_shared(group: argparse._ActionsContainer, *names: str, **changes: Any) -
     add_options(group, _Shared, *names, **changes)
 
 
-def add_fields(group: argparse._ActionsContainer, cls: type, *names: str, **defaults: Any) -> None:
+def add_fields(group: argparse._ActionsContainer, cls: type, *names: str) -> None:
     """Add an option for each dataclass field with a help text, or for the fields `names` only.
 
-    The metadata of a field holds "help", and "choices" or the limits of `number`. `defaults` replace the
-    defaults of fields.
+    The metadata of a field holds "help", and "choices" or the limits of `number`.
     """
     for field in fields(cls):
         limits = dict(field.metadata)
@@ -275,18 +274,15 @@ def add_fields(group: argparse._ActionsContainer, cls: type, *names: str, **defa
             kind = _TYPES[field.type]
         else:
             kind = {"type": number(cast(type, field.type), **limits)}
-        name, default = option_name(field.name), defaults.get(field.name, field.default)
-        group.add_argument(f"--{name}", default=default, help=with_options(text), **kind)
+        group.add_argument(
+            f"--{option_name(field.name)}", default=field.default, help=with_options(text), **kind
+        )
 
 
-def read_fields(args: argparse.Namespace, cls: Callable[..., Settings], **others: Any) -> Settings:
+def read_fields(options: Mapping[str, Any], cls: Callable[..., Settings], **others: Any) -> Settings:
     """Build a dataclass from the options of `add_fields` and values for its other fields."""
-    given = {
-        field.name: getattr(args, option_name(field.name))
-        for field in fields(cast(Any, cls))
-        if "help" in field.metadata
-    }
-    return cls(**given, **others)
+    names = [field.name for field in fields(cast(Any, cls)) if "help" in field.metadata]
+    return cls(**{name: options[option_name(name)] for name in names}, **others)
 
 
 def image_reader(args: argparse.Namespace) -> lib.ImageReader:

@@ -53,7 +53,6 @@ class FileDataset(Dataset[SegmentedImage]):
 
     n_name_parts = 1  # This many trailing parts of a path identify a file within the dataset.
     benchmark = ""  # The name of a public dataset whose folders identify its splits or videos.
-    superset: "FileDataset | None" = None  # The whole dataset, if this one is a subset.
     has_value_range = False  # True if the user has set black and white, so the contrast is not stretched.
     image_files: list[Path]
     label_files: list[list[Path]]  # The annotation files of each image.
@@ -116,7 +115,6 @@ class FileDataset(Dataset[SegmentedImage]):
     def subset(self, indices: Sequence[int]) -> Self:
         """Return a dataset of some of the images."""
         subset = copy.copy(self)
-        subset.superset = self.superset or self
         subset.image_files = [self.image_files[idx] for idx in indices]
         subset.label_files = [self.label_files[idx] for idx in indices]
         subset.extras = [self.extras[idx] for idx in indices] if self.extras else ()

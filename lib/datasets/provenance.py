@@ -8,14 +8,13 @@ renamed or moved image is still recognized.
 import hashlib
 import logging
 from collections.abc import Iterable, Mapping
-from functools import cache
 from pathlib import Path
 from typing import Any
 
-from lib.datasets.base import FileDataset, fingerprint, hold_out
+from lib.datasets.base import FileDataset
 from lib.datasets.davis import read_split
 from lib.files.weights import file_sha256, read_checkpoint
-from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, HOLD_OUT_EVERY, SHIPPED_WEIGHTS
+from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, SHIPPED_WEIGHTS
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +37,7 @@ _PRETRAINED_ON: dict[str, tuple[list[str], list[str]]] = {
 def inherit_training_data(sources: Iterable[Path | str | None]) -> list[str]:
     """Return the keys of the checkpoints that a run learns from. Entries that are not files are skipped."""
     files = [source for source in sources if source and Path(source).is_file()]
-    return sorted({key for file in files for key in _training_keys(read_checkpoint(file))})
+    return sorted({key for file in files for key in _training_keys(file)})
 
 
 def describe_training_data(train_set: Any, inherited: Iterable[str]) -> dict[str, Any]:
@@ -55,8 +54,7 @@ def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: File
     """Warn for each checkpoint, given by its name in the log, that was trained on images of a dataset."""
     image_keys = _image_keys(dataset)
     for name, path in checkpoints.items():
-        checkpoint = read_checkpoint(path)
-        trained = _training_keys(checkpoint) | _recover_training_keys(checkpoint, dataset)
+        trained = _training_keys(path)
         n_seen = sum(not trained.isdisjoint(keys) for keys in image_keys)
         if n_seen:
             text = "%s: %d of %d images belong to the data that %s was trained on; its scores are optimistic"
@@ -79,54 +77,13 @@ def _group_key(benchmark: str, folder: str) -> str:
     return hashlib.sha256(f"{benchmark} {folder}".encode(errors="surrogateescape")).hexdigest()[:_KEY_LENGTH]
 
 
-def _training_keys(checkpoint: Mapping[str, Any]) -> set[str]:
-    """Return the keys that a checkpoint stores, and the keys of the pretrained layers that it contains.
-
-    The layers identify a pretrained model after it was tuned or exported, or became part of another model.
-    """
-    keys = set(checkpoint.get("training_data", ()))
-    pretrained = _pretrained_layers()
-    for checksum in _layer_checksums(checkpoint):
-        keys |= pretrained.get(checksum, set())
-    return keys
-
-
-@cache
-def _pretrained_layers() -> dict[bytes, set[str]]:
-    """Return the training data of each convolution of the pretrained models, by its checksum."""
-    layers: dict[bytes, set[str]] = {}
+def _training_keys(path: Path | str) -> set[str]:
+    """Return the keys that a checkpoint stores. The pretrained models store none, and are listed above."""
+    keys, checksum = set(read_checkpoint(path).get("training_data", ())), file_sha256(Path(path))
     for name, (bsds_splits, video_lists) in _PRETRAINED_ON.items():
-        keys = {_group_key("BSDS500", split) for split in bsds_splits}
-        for video_list in video_lists:
-            videos = read_split(str(DEFAULT_BASE_WEIGHTS.with_name(video_list)))
-            keys |= {_group_key("DAVIS", video) for video in videos}
-        for checksum in _layer_checksums(read_checkpoint(SHIPPED_WEIGHTS[name])):
-            # A layer that several models share was frozen, so it only saw the data that they have in common.
-            layers[checksum] = layers.get(checksum, keys) & keys
-    return layers
-
-
-def _layer_checksums(checkpoint: Mapping[str, Any]) -> list[bytes]:
-    """Return a checksum of the weights of each convolution."""
-    kernels = [weights.detach().float() for weights in checkpoint["weights"].values() if weights.ndim == 4]
-    return [hashlib.sha256(kernel.numpy().tobytes()).digest() for kernel in kernels]
-
-
-def _recover_training_keys(checkpoint: Mapping[str, Any], dataset: FileDataset) -> set[str]:
-    """Return the training images of a checkpoint from before version 1.10, if `dataset` has the same source.
-
-    Such a checkpoint stores only one fingerprint of its whole training set. The fingerprint is compared with
-    each training set that the default options would have made from the folder of `dataset`.
-    """
-    stored = checkpoint.get("image_names_sha256", {}).get("train")
-    if stored is None or "training_data" in checkpoint:
-        return set()
-    whole = dataset.superset or dataset
-    candidates = [dataset, whole]
-    if len(whole) > 1:
-        candidates.append(hold_out(whole, "auto")[0])
-        candidates += [hold_out(whole, HOLD_OUT_EVERY, in_blocks=in_blocks)[0] for in_blocks in (True, False)]
-    for candidate in candidates:
-        if stored == f"names+sizes:{fingerprint(candidate)}":
-            return set().union(*_image_keys(candidate))
-    return set()
+        if file_sha256(SHIPPED_WEIGHTS[name]) == checksum:
+            keys |= {_group_key("BSDS500", split) for split in bsds_splits}
+            for video_list in video_lists:
+                videos = read_split(str(DEFAULT_BASE_WEIGHTS.with_name(video_list)))
+                keys |= {_group_key("DAVIS", video) for video in videos}
+    return keys

@@ -236,12 +236,6 @@ def summary_line(summary: Row, iou: str = "mean_iou") -> str:
     return " ".join([*values, f"superpixels {summary['n_spixels']:.1f}", size])
 
 
-def mean_scores(runs: Sequence[tuple[Method, Setting]], dataset: Any, metrics: Sequence[str]) -> list[Row]:
-    """Return a row with the mean scores of each run on a dataset, without timing it or writing files."""
-    entries = score_images(runs, dataset, metrics, title="evaluation")
-    return [summary for summary in summarize(to_rows(entries)) if not summary["video"]]
-
-
 def score_images(
     runs: Sequence[tuple[Method, Setting]],
     dataset: Any,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import numpy as np
+    from torch import Tensor
 
     from lib.segmenter import Segmenter
     from lib.superpixels import Superpixels
@@ -25,13 +26,9 @@ _MOVED = {
     "datasets.segmented_image": "datasets.base",
     "defaults": "runtime.defaults",
     "descriptors": "encoding.descriptors",
-    "drawing": "outputs.drawing",
-    "encoding.boundaries": "legacy.contours",
+    "encoding.boundaries": "legacy.names",
     "evaluation.run": "evaluation.evaluate",
     "evaluation.scoring": "metrics",
-    "export": "outputs.export",
-    "files.channels": "datasets.channels",
-    "files.picture": "preprocessing.image",
     "images": "files.images",
     "inference.geo": "outputs.geopackage",
     "inference.out_of_core": "legacy.names",
@@ -39,17 +36,14 @@ _MOVED = {
     "memory": "runtime.memory",
     "merging": "postprocessing.merge_tree",
     "places": "files.places",
-    "plots": "outputs.plots",
     "recipe": "training",
-    "regions": "superpixels",
     "settling": "postprocessing.refinement",
-    "training.contours": "training.contour_network",
     "training_run": "training",
     "weights": "files.weights",
 }
 # Names that went to another module than the rest of theirs.
 _SPLIT_OFF = {
-    "contours": {"find_contours": "legacy.contours"},
+    "contours": {"find_contours": "legacy.names"},
     "merging": {"build_region_graph": "postprocessing.region_graph"},
 }
 _RENAMED = {"load_base_model": "load_model", "load_composite_model": "load_model"}
@@ -82,3 +76,11 @@ def segment_out_of_core(
 ) -> "Iterator[Superpixels]":
     """Cut an image, which may be a memory map, into superpixels: `segmenter(..., features_dir=folder)`."""
     yield segmenter(image, n_spixels, connected=connected, features_dir=folder)
+
+
+def find_contours(network: Any, image_rgb: "Tensor", *, scale: float = 0.5) -> "Tensor":
+    """Return the boundary map (B, H, W) of a `ContourNetwork` for images (B, 3, H, W), resized by `scale`."""
+    import torch
+
+    with torch.no_grad():
+        return network.detect(image_rgb, scale).contours[:, 0]

@@ -1,42 +1,76 @@
-"""The training tasks of the composites of versions 1.8 and 1.9, with which their runs resume."""
+"""The training tasks of earlier runs, and of programs that call `run_training` without naming any."""
 
-from functools import partial
+from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
-from lib.legacy.boundary_network import ExtraContourNetwork
 from lib.legacy.crops import DescribedCrops, ExtraContourCrops
 from lib.losses import boundary_loss
-from lib.preprocessing.network_input import InputScales, reads_flow
-from lib.training.crops import Batch
+from lib.preprocessing.network_input import reads_flow
+from lib.training.crops import Batch, TrainingCrops
+from lib.training.optimizers import build_optimizers
 from lib.training.recipe import Recipe
-from lib.training.tasks import Autocast, Losses, Task, build_dense_optimizers, build_slic_tasks
-from model import SuperpixelModel
+from lib.training.tasks import (
+    DENSE_RATE_FACTOR,
+    DetectorTask,
+    DistillationTask,
+    FusionTask,
+    Losses,
+    SlicTask,
+    Task,
+)
+from model import FusionSSNModel, SuperpixelModel
 
 
-def build_gated_tasks(
-    model: SuperpixelModel,
-    scales: InputScales,
-    recipe: Recipe,
-    teacher: SuperpixelModel | None,
-    autocast: Autocast,
-) -> dict[str, Task]:
-    """Build the task of the second feature network, and that of the boundary network."""
-    network, is_flow = model.extra_contours, reads_flow(model, scales)
-    network.requires_grad_(False)  # Otherwise, the feature task would take these weights too.
-    feature_crops = partial(DescribedCrops, model=model, is_flow=is_flow)
-    tasks = build_slic_tasks(model, scales, recipe, teacher, autocast, crops=feature_crops)
-    optimizers = build_dense_optimizers(network.requires_grad_(True), recipe)
-    boundary_crops = partial(ExtraContourCrops, model=model, is_flow=is_flow)
-    losses = partial(_boundary_losses, network, autocast)
-    return {**tasks, "boundaries": Task(boundary_crops, recipe.boundary_crops, losses, optimizers)}
+def infer_tasks(model: SuperpixelModel, recipe: Recipe) -> list[type[Task]]:
+    """Return the tasks that train a model, in the order in which its checkpoints store their optimizers."""
+    if isinstance(model, FusionSSNModel):
+        return [FusionTask]
+    detector = [DetectorTask] if model.contours is not None and recipe.contour_crops > 0 else []
+    if model.stored_name == "composite_1_8":
+        return [GatedSlicTask, *detector, GatedBoundaryTask]
+    weights = (weight for name, weight in model.named_parameters() if not name.startswith("contours."))
+    if not any(weight.requires_grad for weight in weights):
+        return [*detector]
+    return [*([DistillationTask] if recipe.distill_steps > 0 else []), SlicTask, *detector]
 
 
-def _boundary_losses(network: ExtraContourNetwork, autocast: Autocast, batch: Batch, step: int) -> Losses:
-    """Compare the boundaries that a composite finds in its extra channels with the ground truth."""
-    with autocast():
-        logits = network(batch["inputs"].contiguous(memory_format=torch.channels_last)).float()
-    losses = {"boundaries": boundary_loss(logits[:, :1], batch["contours"], batch["is_annotated"])}
-    if logits.shape[1] > 1:
-        losses["foreground"] = boundary_loss(logits[:, 1:], batch["foreground"], batch["is_annotated"])
-    return losses
+class GatedSlicTask(SlicTask):
+    """Train the second feature network of a composite of version 1.8 or 1.9."""
+
+    def set_up(self) -> list[Optimizer]:
+        self.model.extra_contours.requires_grad_(False)  # Otherwise, this task would take these weights too.
+        return super().set_up()
+
+    def crops(self, dataset: Any) -> TrainingCrops:
+        is_flow = reads_flow(self.model, self.scales)
+        return DescribedCrops(
+            dataset, self.recipe, factor=self.crop_factor, model=self.model, is_flow=is_flow
+        )
+
+
+class GatedBoundaryTask(Task):
+    """Train the network with which such a composite finds boundaries in its extra channels."""
+
+    name = "boundaries"
+    options = ()
+
+    def set_up(self) -> list[Optimizer]:
+        self.n_crops = self.recipe.boundary_crops
+        return build_optimizers(
+            self.recipe, self.model.extra_contours.requires_grad_(True), DENSE_RATE_FACTOR
+        )
+
+    def crops(self, dataset: Any) -> TrainingCrops:
+        is_flow = reads_flow(self.model, self.scales)
+        return ExtraContourCrops(dataset, self.recipe, model=self.model, is_flow=is_flow)
+
+    def losses(self, batch: Batch, step: int) -> Losses:
+        with self.autocast:
+            inputs = batch["inputs"].contiguous(memory_format=torch.channels_last)
+            logits = self.model.extra_contours(inputs).float()
+        losses = {"boundaries": boundary_loss(logits[:, :1], batch["contours"], batch["is_annotated"])}
+        if logits.shape[1] > 1:
+            losses["foreground"] = boundary_loss(logits[:, 1:], batch["foreground"], batch["is_annotated"])
+        return losses

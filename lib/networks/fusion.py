@@ -8,8 +8,12 @@ from torch import Tensor, nn
 
 from lib.networks.detector import ContourNetwork
 from lib.networks.layers import ConvBlock, upsample_cropped
+from lib.networks.registry import register_architecture
+
+INPUT_STRIDES = (1, 1, 1, 4, 8, 16)  # of the maps that every fusion network takes
 
 
+@register_architecture("unet", is_fusion=True)
 class FusionNetwork(nn.Module):
     """Predict an embedding and a boundary logit for each pixel, from extra channels and frozen RGB features.
 
@@ -28,7 +32,6 @@ class FusionNetwork(nn.Module):
 
     WIDTHS = (16, 24, 32, 48, 64)  # channels at strides of 2 to 32
     N_RESNET_CHANNELS = ContourNetwork.N_STAGE_CHANNELS[1:]  # at strides of 4 to 16
-    INPUT_STRIDES = (1, 1, 1, 4, 8, 16)  # of the arguments of `forward`
     N_DETAILS = 12  # channels that the base features are projected to
     DETAIL_SIZE = 16  # pixels over which the mean is removed from those channels
     FEATURE_SCALE = 8.0  # typical contrast of a base feature across a boundary

@@ -1,7 +1,7 @@
-"""The registry of feature networks, from which `--architecture` and `SSNModel(architecture=...)` select.
+"""The registries of networks, from which `--architecture` and `--fusion_architecture` select.
 
 To add a network, put a file into this folder and decorate its class with `register_architecture`. All files
-of the folder are imported when a name is looked up. docs/method.md has an example.
+of the folder are imported when a name is looked up. docs/method.md has examples.
 """
 
 import copy
@@ -9,7 +9,7 @@ import importlib
 import pkgutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -18,24 +18,27 @@ from lib.networks.layers import N_BASE_CHANNELS, without_position
 from lib.preprocessing.network_input import Window
 from lib.runtime.errors import InputError
 
-Network = TypeVar("Network", bound=Callable[[int, int], nn.Module])
+Network = TypeVar("Network", bound=Callable[..., nn.Module])
 
 # Each entry builds a feature network from the settings of a model. The network maps the input channels and a
 # `Window` to its learned features, followed by the input channels.
 ARCHITECTURES: dict[str, Callable[[nn.Module], nn.Module]] = {}
+FUSION_ARCHITECTURES: dict[str, Callable[[int, int, int], nn.Module]] = {}
 
 
-def register_architecture(name: str) -> Callable[[Network], Network]:
-    """Return a class decorator that registers a feature network under a name.
+def register_architecture(name: str, *, is_fusion: bool = False) -> Callable[[Network], Network]:
+    """Return a class decorator that registers a feature network, or a fusion network, under a name.
 
-    The class is constructed with the number of learned features and the number of hidden channels. Its
-    `forward` maps the channels [L, a, b, y, x], (B, 5, H, W), to the learned features, (B, n_features, H, W).
+    A feature network is constructed with the numbers of learned features and of hidden channels. It maps the
+    channels [L, a, b, y, x], (B, 5, H, W), to the learned features, (B, n_features, H, W). A fusion network
+    has the interface of `FusionNetwork`.
     """
+    registry: dict[str, Any] = FUSION_ARCHITECTURES if is_fusion else ARCHITECTURES
 
     def register(network_class: Network) -> Network:
-        if name in ARCHITECTURES:
+        if name in registry:
             raise ValueError(f"the architecture {name!r} is already registered; choose another name")
-        ARCHITECTURES[name] = lambda model: RegisteredNetwork(network_class, model)
+        registry[name] = network_class if is_fusion else lambda model: RegisteredNetwork(network_class, model)
         return network_class
 
     return register
@@ -43,13 +46,23 @@ def register_architecture(name: str) -> Callable[[Network], Network]:
 
 def build_feature_network(model: nn.Module) -> nn.Module:
     """Build the feature network that `model.architecture` names, or raise an InputError."""
+    return _look_up(ARCHITECTURES, model.architecture, "architecture")(model)
+
+
+def build_fusion_network(model: nn.Module, n_descriptors: int) -> nn.Module:
+    """Build the fusion network that `model.fusion_architecture` names, or raise an InputError."""
+    network_class = _look_up(FUSION_ARCHITECTURES, model.fusion_architecture, "fusion_architecture")
+    return network_class(n_descriptors, model.n_learned_features, model.n_extra_features)
+
+
+def _look_up(registry: dict[str, Any], name: str, parameter: str) -> Callable[..., nn.Module]:
     for module in pkgutil.iter_modules([str(Path(__file__).parent)]):
         importlib.import_module(f"{__package__}.{module.name}")
-    if model.architecture not in ARCHITECTURES:
-        names = ", ".join(sorted(ARCHITECTURES))
-        text = f"must be one of {names}, got {model.architecture!r}; a new one needs a file in lib/networks"
-        raise InputError(text, parameter="architecture")
-    return ARCHITECTURES[model.architecture](model)
+    if name not in registry:
+        names = ", ".join(sorted(registry))
+        text = f"must be one of {names}, got {name!r}; a new one needs a file in lib/networks"
+        raise InputError(text, parameter=parameter)
+    return registry[name]
 
 
 class RegisteredNetwork(nn.Module):

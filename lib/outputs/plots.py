@@ -13,7 +13,6 @@ from typing import Any
 import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
-from matplotlib.ticker import LogLocator
 
 from lib.files.atomic import atomic_path
 from lib.files.marks import SOFTWARE
@@ -50,37 +49,6 @@ def plot_curves(panels: Mapping[str, Mapping[str, Curve]], *, x_label: str, titl
     legend = {"handlelength": 4, "frameon": False, "ncols": min(len(names), n_columns)}
     figure.legend(lines.values(), lines.keys(), loc="outside lower center", **legend)
     figure.suptitle(title)
-    return figure
-
-
-def plot_accuracy_time(
-    points: Mapping[str, tuple[float, float]], *, highlighted: str, y_label: str, curve: Sequence[str] = ()
-) -> Figure:
-    """Plot a labeled point (seconds, accuracy) for each method on a logarithmic time axis.
-
-    A line connects the points that `curve` names, which are settings of the `highlighted` method.
-    """
-    figure = Figure(figsize=(7.5, 4), layout="constrained")
-    axes: Any = figure.add_subplot(xscale="log")
-    if curve:
-        axes.plot(*zip(*sorted(points[name] for name in curve), strict=True), color=_COLORS[1], linewidth=2)
-    for name, point in points.items():
-        is_ours = name == highlighted or name in curve
-        color = _COLORS[1] if is_ours else "0.25"
-        size, weight = (13, "bold") if name == highlighted else (8, "normal")
-        axes.plot(*point, "o", color=color, markersize=size)
-        # Labels to the upper left avoid the rising curve, and the labels of close competitors.
-        offset, alignment = ((8, 15), "right") if is_ours else ((0, -15), "center")
-        style = {"color": color, "weight": weight, "size": 12, "ha": alignment, "va": "center"}
-        axes.annotate(name, point, offset, textcoords="offset points", **style)
-    axes.margins(0.15)
-    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.xaxis.set_minor_formatter("")
-    axes.set_xlabel("Seconds per image on a CPU (log scale)", fontsize=12)
-    axes.set_ylabel(y_label, fontsize=12)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.grid(color="0.9")
     return figure
 
 

@@ -8,7 +8,7 @@ from lib.postprocessing.region_graph import RegionGraph
 BOUNDARY_POWER, THINNESS_POWER = 1.3, 2
 COLOR_WEIGHT = 0.003  # Higher values keep fainter spots, but leave more tiny superpixels.
 POSITION_WEIGHT = 0.0006  # Higher values give more compact superpixels.
-THIN_WIDTH = 0.67  # Higher values leave fewer slivers along objects, but lose more thin structures.
+THIN_WIDTH = 0.67  # Higher values leave fewer fragments along objects, but lose more thin structures.
 
 
 def merge_cost(graph: RegionGraph) -> np.ndarray:

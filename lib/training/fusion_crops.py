@@ -21,7 +21,7 @@ from torch import Tensor
 
 from lib.datasets.base import SegmentedImage, check_image, renumber
 from lib.encoding.guidance import describe_channels
-from lib.networks.fusion import FusionNetwork
+from lib.networks.fusion import INPUT_STRIDES
 from lib.plan import choose_factor
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.network_input import InputScales, model_input, rgb_to_lab
@@ -117,9 +117,7 @@ class FusionCrops(TrainingCrops):
         top, left = (_ALIGNMENT * np.round(corner / _ALIGNMENT).astype(int)).clip(0, last_corner)
 
         crop, has_resnet = {}, rng.random() >= _RESNET_DROPOUT
-        for name, values, stride in zip(
-            INPUT_NAMES, example.inputs, FusionNetwork.INPUT_STRIDES, strict=True
-        ):
+        for name, values, stride in zip(INPUT_NAMES, example.inputs, INPUT_STRIDES, strict=True):
             rows, cols = (slice(start // stride, (start + size) // stride) for start in (top, left))
             crop[name] = torch.tensor(values[:, rows, cols], device="cpu").float()
             if name.startswith("resnet"):
@@ -175,7 +173,7 @@ class FusionCrops(TrainingCrops):
         """Return the inputs of the fusion network for an image that is downsampled, and its labels."""
         model, name = self.model, "flow" if self.is_flow else "extra"
         channels: dict[str, Any] = {}
-        if model.n_extra_channels:
+        if model.n_extra_channels and image.extra is not None:
             channels[name] = fit_extra(image.extra, image.image_rgb.shape[:2], name=image.name)
         picture = Picture(image.image_rgb, **channels)
         small = picture.downsample(factor)
@@ -276,7 +274,7 @@ def _pad(inputs: list[np.ndarray], labels: np.ndarray, size: int) -> Example:
     """Extend all maps to a multiple of the alignment, and at least to a crop. The new labels are void."""
     height, width = (max(size, length + -length % _ALIGNMENT) for length in labels.shape)
     padded = []
-    for values, stride in zip(inputs, FusionNetwork.INPUT_STRIDES, strict=True):
+    for values, stride in zip(inputs, INPUT_STRIDES, strict=True):
         margins = (0, 0), (0, height // stride - values.shape[1]), (0, width // stride - values.shape[2])
         padded.append(np.pad(values, margins, "edge"))
     boundary_pixels = 4 * np.argwhere(find_boundaries(labels[::4, ::4]))

@@ -17,9 +17,6 @@ DEFAULT_MODEL = "the default model"  # the baseline of a base model that is trai
 
 CONFIDENCE = 0.99  # With 20 validations, 2 % of the runs that gain nothing still pass the one-sided test.
 
-# Usual standard deviation of what an image gains in ASA or mean IoU, for an estimate before training.
-_USUAL_SPREAD = 0.005
-
 
 class Gain(NamedTuple):
     """Mean gain over another model on held-out images or videos, and its standard error."""
@@ -37,7 +34,7 @@ class Gain(NamedTuple):
     @property
     def is_shown(self) -> bool:
         """True if the gain is significant in a one-sided t-test."""
-        return self.mean > find_least_gain(self.n_samples, self.error * math.sqrt(self.n_samples))
+        return self.n_samples > 1 and self.mean > float(t.ppf(CONFIDENCE, self.n_samples - 1)) * self.error
 
     def __str__(self) -> str:
         return f"{self.mean:+z.4f}" + (f" ± {self.error:.4f}" if self.n_samples > 1 else "")
@@ -63,13 +60,6 @@ def measure_gain(scores: Sequence[Sequence[float]]) -> Gain:
     return Gain(float(gains.mean()), math.nan if error is None else error, n_samples)
 
 
-def find_least_gain(n_samples: int, spread: float = _USUAL_SPREAD) -> float:
-    """Return the smallest mean gain that is significant with this many samples."""
-    if n_samples < 2:
-        return math.inf
-    return float(t.ppf(CONFIDENCE, n_samples - 1)) * spread / math.sqrt(n_samples)
-
-
 def describe_gain(gain: Gain, over: str = START, unit: str = "images", *, metric: str = "asa") -> str:
     """Describe what training gained in a metric over a baseline, with the standard error."""
     where = f"over {over} on {gain.n_samples} held-out {unit}"
@@ -77,12 +67,3 @@ def describe_gain(gain: Gain, over: str = START, unit: str = "images", *, metric
     if gain.is_better:
         return f"gained {gain.mean:.4f} {where}: {change}{', significant (p < 0.01)' * gain.is_shown}"
     return f"{'not significant' if gain.mean > 0 else 'no gain'}: {change} {where}"
-
-
-def describe_power(n_samples: int, unit: str = "images") -> str:
-    """Describe the smallest gain that is significant with this many held-out samples."""
-    if n_samples < 2:
-        return "a significance test needs at least two validation images or videos; validate on more data"
-    return (
-        f"with {n_samples} held-out {unit}, gains below {find_least_gain(n_samples):.3f} are not significant"
-    )

@@ -1,4 +1,4 @@
-"""Optimizers: AdamW, and Muon, which reaches a lower loss in the same number of steps."""
+"""The optimizers, their schedule, and the moving average. Muon reaches a lower loss than AdamW."""
 
 import math
 from collections.abc import Iterable
@@ -7,17 +7,17 @@ import torch
 from torch import Tensor, nn
 
 from lib.networks.registry import RegisteredNetwork
+from lib.training.recipe import Recipe
 
 _ADAMW_RMS = 0.2  # root mean square of a typical AdamW step at learning rate 1, from reference [2] of `Muon`
 
 
-def build_optimizers(name: str, model: nn.Module, learning_rate: float) -> list[torch.optim.Optimizer]:
-    """Build optimizers that together train all weights that require a gradient.
+def build_optimizers(recipe: Recipe, model: nn.Module, rate_factor: float = 1) -> list[torch.optim.Optimizer]:
+    """Build optimizers that together train all weights that require a gradient, at a multiple of the rate.
 
-    The name "muon" uses `Muon` for hidden convolutions and AdamW for all other weights; "adamw" uses AdamW
-    only. Batch norm follows a hidden convolution, so the size of its weights matters little. The size of the
-    output weights sets the sharpness of the superpixels: Muon's steps of constant size would soon saturate
-    the soft assignment, and its gradients would vanish.
+    With "muon", `Muon` trains the hidden convolutions, and AdamW all other weights. Batch norm follows a
+    hidden convolution, so the size of its weights matters little. The size of the output weights sets the
+    sharpness of the superpixels: Muon's steps of constant size would soon saturate the soft assignment.
     """
     hidden: list[Tensor] = []
     others: list[Tensor] = []
@@ -27,10 +27,28 @@ def build_optimizers(name: str, model: nn.Module, learning_rate: float) -> list[
             outputs.update(network.find_output_weights())
     for weight in model.parameters():
         if weight.requires_grad:
-            is_hidden = name == "muon" and weight.ndim > 1 and weight not in outputs
+            is_hidden = recipe.optimizer == "muon" and weight.ndim > 1 and weight not in outputs
             (hidden if is_hidden else others).append(weight)
-    optimizers: list[torch.optim.Optimizer] = [Muon(hidden, lr=learning_rate)] if hidden else []
-    return [*optimizers, torch.optim.AdamW(others, lr=learning_rate, fused=True)]
+    optimizers: list[torch.optim.Optimizer] = [Muon(hidden, lr=recipe.learning_rate)] if hidden else []
+    optimizers.append(torch.optim.AdamW(others, lr=recipe.learning_rate, fused=True))
+    for optimizer in optimizers:
+        optimizer.param_groups[0]["rate_factor"] = rate_factor
+    return optimizers
+
+
+def learning_rate(recipe: Recipe, step: int) -> float:
+    """Return the learning rate of a step, from 0: it rises linearly, then falls along half a cosine.
+
+    The schedule starts again after the steps of distillation.
+    """
+    n_steps = min(recipe.distill_steps, recipe.n_steps)
+    if step >= recipe.distill_steps:
+        step, n_steps = step - recipe.distill_steps, recipe.n_steps - recipe.distill_steps
+    n_warmup = math.ceil(recipe.warmup_share * n_steps)
+    if step < n_warmup:
+        return recipe.learning_rate * (step + 1) / n_warmup
+    progress = (step - n_warmup) / max(1, n_steps - n_warmup)
+    return recipe.learning_rate * 0.5 * (1 + math.cos(math.pi * progress))
 
 
 class Muon(torch.optim.Optimizer):

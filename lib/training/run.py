@@ -4,7 +4,8 @@ import copy
 import logging
 import math
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,20 +19,23 @@ from lib.datasets.base import FileDataset, SegmentedImage, check_image, fingerpr
 from lib.datasets.provenance import describe_training_data
 from lib.datasets.splits import separate
 from lib.files.weights import LoadedModel, read_checkpoint
-from lib.outputs.label_sheet import draw_labels
+from lib.legacy.tasks import infer_tasks
 from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales
 from lib.runtime import ranks
+from lib.runtime.device import resolve_precision
 from lib.runtime.errors import InputError
 from lib.runtime.scalars import to_builtin
 from lib.runtime.signals import Stop
 from lib.segmenter import Segmenter
 from lib.slic import check_n_spixels
 from lib.training.conclusion import conclude
+from lib.training.engine import train
 from lib.training.gain import RGB_ALONE
 from lib.training.recipe import Recipe, RunSettings
 from lib.training.run_folder import RunFolder
 from lib.training.state import TRAIN_SET, VALIDATION_METRICS, Datasets, Training
+from lib.training.tasks import Task
 from model import SuperpixelModel
 
 logger = logging.getLogger(__name__)
@@ -42,11 +46,26 @@ def run_training(
     scales: InputScales,
     recipe: Recipe,
     settings: RunSettings | None = None,
+    **options: Any,
+) -> Training:
+    """Train a model on crops, validate it on whole images, and keep the best checkpoint; see `open_run`."""
+    with open_run(model, scales, recipe, settings, **options) as run:
+        train(run)
+    return run
+
+
+@contextmanager
+def open_run(
+    model: SuperpixelModel,
+    scales: InputScales,
+    recipe: Recipe,
+    settings: RunSettings | None = None,
     *,
     train_set: Dataset[SegmentedImage],
     validation_sets: Datasets,
     score: str,
     device: torch.device,
+    tasks: Sequence[type[Task]] | None = None,
     merging: MergeSettings | None = None,
     description: Mapping[str, Any] | None = None,
     teacher: SuperpixelModel | None = None,
@@ -56,8 +75,8 @@ def run_training(
     reference: SuperpixelModel | None = None,
     is_trained: bool = False,
     **run_settings: Any,
-) -> Training:
-    """Train a model on crops, validate it on whole images, and keep the best checkpoint in a folder.
+) -> Iterator[Training]:
+    """Start or resume a run in a folder. The `with` block trains it, and its end chooses the best model.
 
     Under `torchrun`, every rank calls this function. Weights that require no gradient are not trained.
 
@@ -74,6 +93,8 @@ def run_training(
         The validation set and the metric that select the best model, such as "bsds_val_asa".
     device : torch.device
         The device to train on.
+    tasks : sequence of subclasses of Task, optional
+        What is trained. Default: every network of the model that the recipe trains.
     merging : MergeSettings, optional
         Settings of region merging, for validation and for the checkpoints.
     description : mapping, optional
@@ -99,7 +120,7 @@ def run_training(
     RunError
         If the loss is not finite, or if a file cannot be written.
     Stop
-        After Ctrl-C, once the state is saved. After SIGTERM, the function returns unless all steps are done.
+        After Ctrl-C, once the state is saved. After SIGTERM, the block only ends, unless all steps are done.
     """
     settings = RunSettings(**to_builtin({**vars(settings or RunSettings()), **run_settings}))
     recipe = replace(recipe, **to_builtin(vars(recipe)))
@@ -116,8 +137,12 @@ def run_training(
     validation_sets = dict(validation_sets)
     for name, dataset in validation_sets.items():
         train_set, validation_sets[name] = separate(train_set, dataset, only_warns=not is_separated)
-    datasets = {TRAIN_SET: train_set, **validation_sets}
     model.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
+    if model.contours is not None:
+        model.contours.requires_grad_(False)  # Only a `DetectorTask` trains it.
+    is_bfloat16 = resolve_precision(recipe.precision, device) == "bf16"
+    autocast = torch.autocast(device.type, dtype=torch.bfloat16, enabled=is_bfloat16)
+    inputs = model, scales, recipe, autocast, teacher and teacher.eval().to(device), still_images
     average = copy.deepcopy(model).requires_grad_(False)
     scored_name, metric = scores.get(score, ("", ""))
     training = Training(
@@ -125,11 +150,11 @@ def run_training(
         segmenter=Segmenter(average, scales, device=device, merging=merging),
         recipe=recipe,
         settings=settings,
+        tasks=[task(*inputs) for task in tasks or infer_tasks(model, recipe)],
+        train_set=train_set,
         validation_sets=validation_sets,
         scored_name=scored_name,
         metric=metric,
-        teacher=teacher and teacher.eval().to(device),
-        still_images=still_images,
         reference=reference,
     )
     training.segmenter.stretches_contrast = not getattr(train_set, "has_value_range", False)
@@ -153,11 +178,11 @@ def run_training(
     is_new = {"is_new": not resume, "overwrite": overwrite}
     open_folder = partial(RunFolder, settings.out_dir, entries, training.state(), **is_new)
     training.folder = ranks.together(open_folder if ranks.is_first_rank() else lambda: None)
-    training.log_setup(datasets)
+    if settings.compiled:
+        model.compile_network()
     before, cudnn.benchmark = cudnn.benchmark, True  # All batches have the same size.
     try:
-        ranks.on_first_rank(lambda: draw_labels(datasets, settings.out_dir))
-        training.run(train_set)
+        yield training
         if validation_sets and training.best_score > -math.inf:
             conclude(training)
     except Stop as stop:
@@ -167,7 +192,6 @@ def run_training(
             raise
     finally:
         cudnn.benchmark = before
-    return training
 
 
 def _check_data(recipe: Recipe, datasets: Datasets, val_n_spixels: int) -> dict[str, str]:

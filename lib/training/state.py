@@ -1,4 +1,4 @@
-"""The training loop: take steps, log, validate, save and restore."""
+"""The state of a training run, and what happens between its steps: logging, validation and saving."""
 
 import logging
 import math
@@ -12,31 +12,28 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
-from torch.utils.data import Dataset
 from tqdm import tqdm
 
-from lib.datasets.base import SegmentedImage, scenes_of
+from lib.datasets.base import scenes_of
 from lib.evaluation.evaluate import score_images, summary_line
 from lib.evaluation.methods import NetworkMethod, list_runs
-from lib.evaluation.settings_choice import MAX_IMAGES
 from lib.evaluation.tables import score_scenes, summarize, to_rows
 from lib.files.weights import load_model, read_checkpoint
 from lib.legacy.runs import read_run
-from lib.legacy.tasks import build_gated_tasks
 from lib.metrics.definitions import METRICS
+from lib.outputs.label_sheet import draw_labels
 from lib.runtime import ranks
 from lib.runtime.device import resolve_precision
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.notices import hides_progress
 from lib.segmenter import Segmenter
 from lib.training.crops import Batch, training_batches
-from lib.training.gain import START, Gain, describe_power
-from lib.training.optimizers import update_average
+from lib.training.gain import START, Gain
+from lib.training.optimizers import learning_rate
 from lib.training.recipe import Recipe, RunSettings, check_resumed
 from lib.training.run_folder import BEST_MODEL, LAST_MODEL
-from lib.training.tasks import Losses, Task, build_tasks
-from model import CompositeSSNModel, SuperpixelModel
+from lib.training.tasks import Losses, Task
+from model import SuperpixelModel
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +50,6 @@ VALIDATION_METRICS = (
 TRAIN_SET = "train"  # name of the training set in the log and in checkpoints
 MIN_GAIN = 0.001  # For `patience`, a validation counts as an improvement if the score rises by this much.
 _FREE_ON_RESUME = ("n_steps", "batch_size", "learning_rate")
-_CHOICE_SECONDS = 37  # Tuning the inference settings takes this long per BSDS500 image, on two cores.
 
 Datasets = Mapping[str, Any]  # Each value is a `Dataset[SegmentedImage]` that also has a length.
 
@@ -73,77 +69,57 @@ class Progress:
 
 @dataclass(eq=False, kw_only=True)
 class Training(Progress):
-    """The state and the steps of a training run. Each rank has its own instance.
+    """The state of a training run, whose steps `lib.training.engine.train` takes. Each rank has an instance.
 
     Random choices depend only on the seed, the step and the number of samples so far, so that `state` is all
-    that a resumed run needs. Each step advances all `tasks`, see `lib.training.tasks`.
+    that a resumed run needs.
     """
 
     model: SuperpixelModel
     segmenter: Segmenter  # holds the moving average of the weights, which is validated and saved
     recipe: Recipe
     settings: RunSettings
+    tasks: list[Task]
+    train_set: Any  # a `Dataset[SegmentedImage]` with a length
     validation_sets: Datasets
     scored_name: str  # name of the validation set whose `metric` selects the best model
     metric: str
-    teacher: SuperpixelModel | None = None
-    still_images: Any = None  # for synthetic motion; see `FusionCrops`
     reference: SuperpixelModel | None = None  # the model that training has to improve on
     reference_name: str = START
     gains: dict[str, Gain] = field(default_factory=dict)  # the gain over each baseline, set by `conclude`
-    has_dropped_detector: bool = False  # True if `conclude` removed the detector from best_model.pth
     folder: Any = None  # `RunFolder` on rank 0
 
     def __post_init__(self) -> None:
-        device = self.segmenter.device
-        self.with_bfloat16 = resolve_precision(self.recipe.precision, device) == "bf16"
-        autocast = partial(torch.autocast, device.type, dtype=torch.bfloat16, enabled=self.with_bfloat16)
-        scales = self.segmenter.scales
-        arguments = self.model, scales, self.recipe, self.teacher, autocast
-        is_gated = self.model.stored_name == "composite_1_8"
-        self.tasks = build_gated_tasks(*arguments) if is_gated else build_tasks(*arguments, self.still_images)
-        self.optimizers = [optimizer for task in self.tasks.values() for optimizer in task.optimizers]
+        self.optimizers = [optimizer for task in self.tasks for optimizer in task.optimizers]
         self.terms: list[Losses] = []  # loss terms of the steps since the last log line, on the device
         self.loader_seconds = 0.0  # time that these steps waited for their crops
         self.changed: list[str] = []  # datasets that differ from those of the run that is resumed
         self.save_time, self.save_seconds = time.monotonic(), 0.0  # end and duration of the last save
 
-    @property
-    def gain(self) -> Gain | None:
-        """Gain over the reference model, once the run has concluded."""
-        return self.gains.get(self.reference_name)
-
-    @property
-    def needs_significance(self) -> bool:
-        """True if the run overwrites a trained network, instead of adding one to a frozen base."""
-        return not isinstance(self.model, CompositeSSNModel)
-
-    def log_setup(self, datasets: Datasets) -> None:
-        """Log the device, the sizes of the model and the datasets, and the smallest significant gain."""
+    def report_setup(self) -> None:
+        """Log the device and the sizes of the model and the datasets, and draw the ground truth."""
+        datasets = {TRAIN_SET: self.train_set, **self.validation_sets}
+        is_bfloat16 = resolve_precision(self.recipe.precision, self.segmenter.device) == "bf16"
         logger.info(
             "device: %s, convolutions in %s, ranks: %d; %d trained parameters; %s",
             self.segmenter.device,
-            "bfloat16" if self.with_bfloat16 else "float32",
+            "bfloat16" if is_bfloat16 else "float32",
             ranks.n_ranks(),
             sum(weight.numel() for weight in self.model.parameters() if weight.requires_grad),
             ", ".join(f"{len(dataset)} images in {name}" for name, dataset in datasets.items()),
         )
         if self.reference and self.validation_sets:
             logger.info("checkpoints are compared by %s", METRICS[self.metric].symbol)
-            if self.needs_significance:
-                scenes, unit = scenes_of(self.validation_sets[self.scored_name])
-                logger.info("%s", describe_power(len(set(scenes)), unit))
+        ranks.on_first_rank(lambda: draw_labels(datasets, self.settings.out_dir))
 
-    def run(self, train_set: Dataset[SegmentedImage]) -> None:
-        """Train to the last step; log, validate and save at their intervals.
+    def batches(self) -> Iterator[dict[str, Batch]]:
+        """Yield the batches of each remaining step, by task. In between, log, validate and save if it is due.
 
         Raises `Stop` after the current step if the stop flag is set.
         """
         recipe, settings = self.recipe, self.settings
-        if settings.compiled:
-            self.model.compile_network()
-        compute_losses = ranks.data_parallel(_Losses(self))
-        batches = self.start_batches(train_set)
+        self.report_setup()
+        batches = self.start_loader()
         self.start = time.monotonic()  # when the steps since the last log line began
         self.begun = self.step, self.start
         with tqdm(total=recipe.n_steps, initial=self.step, unit="step", disable=hides_progress()) as progress:
@@ -161,7 +137,7 @@ class Training(Progress):
                 if self.has_ended():
                     break
                 if is_new_stage:
-                    batches = self.start_batches(train_set)
+                    batches = self.start_loader()
                 start = time.monotonic()
                 try:
                     batch = ranks.together(partial(next, batches))
@@ -169,7 +145,7 @@ class Training(Progress):
                     self.log()  # This also saves the steps so far.
                     raise
                 self.loader_seconds += time.monotonic() - start
-                self.take_step(compute_losses(batch))
+                yield batch
                 progress.update()
         if self.step < recipe.n_steps:
             logger.info(
@@ -177,28 +153,20 @@ class Training(Progress):
             )
 
     @property
-    def current_tasks(self) -> dict[str, Task]:
+    def current_tasks(self) -> list[Task]:
         """The tasks that run in the next step."""
-        return {name: task for name, task in self.tasks.items() if self.step in task.steps}
+        return [task for task in self.tasks if self.step in task.steps]
 
-    def start_batches(self, train_set: Dataset[SegmentedImage]) -> Iterator[dict[str, Batch]]:
+    def start_loader(self) -> Iterator[dict[str, Batch]]:
         """Start loading the batches of the current tasks."""
-        crops = {name: (task.crops, task.n_crops) for name, task in self.current_tasks.items()}
-        start = {"step": self.step, "first_sample": self.n_samples}
-        return training_batches(train_set, crops, self.recipe, self.settings, self.segmenter.device, **start)
+        crops = {task.name: (task.crops, task.n_crops) for task in self.current_tasks}
+        start, device = {"step": self.step, "first_sample": self.n_samples}, self.segmenter.device
+        return training_batches(self.train_set, crops, self.recipe, self.settings, device, **start)
 
-    def take_step(self, terms: Losses) -> None:
-        """Take an optimizer step on the sum of the loss terms, and update the moving average."""
-        recipe = self.recipe
-        loss = torch.stack(list(terms.values())).sum()
-        self.model.zero_grad(set_to_none=True)
-        loss.backward()
-        rate = learning_rate(recipe, self.step)
-        grad_norms = [task.update_weights(rate, recipe.max_grad_norm) for task in self.current_tasks.values()]
+    def count_step(self, terms: Losses) -> None:
+        """Advance by one step, keep its loss terms for the log, and save the run from time to time."""
         self.step += 1
-        self.n_samples += recipe.batch_size * ranks.n_ranks()
-        update_average(self.segmenter.model, self.model, self.step, recipe.ema_decay)
-        terms = {"loss": loss, **terms, "grad_norm": torch.stack(grad_norms).norm()}
+        self.n_samples += self.recipe.batch_size * ranks.n_ranks()
         self.terms.append({name: term.detach() for name, term in terms.items()})
 
         # A killed run loses about one second per hour of training, and saving takes at most 2 % of the time.
@@ -207,20 +175,6 @@ class Training(Progress):
         is_due = self.folder and now - self.save_time > pause
         if is_due and all(value.isfinite().all() for value in self.model.state_dict().values()):
             self.save()
-
-    def compute_losses(self, batches: Mapping[str, Batch]) -> Losses:
-        """Return the loss terms of all tasks, given the batch of each task on the CPU."""
-        self.model.train()
-        device = self.segmenter.device
-        terms: Losses = {}
-        for name, task in self.current_tasks.items():
-            # The number of labels stays on the CPU, because reading it back from a GPU would block.
-            batch = {
-                key: value if key == "n_labels" else value.to(device, non_blocking=True)
-                for key, value in batches[name].items()
-            }
-            terms |= task.compute_losses(batch, self.step)
-        return terms
 
     def log(self) -> None:
         """Log the steps since the last line, if there are any, and save the run.
@@ -242,8 +196,6 @@ class Training(Progress):
         first_step, begun = self.begun
         seconds_a_step = (time.monotonic() - begun) / (self.step - first_step)  # with validations
         seconds_left = seconds_a_step * (recipe.n_steps - self.step)
-        if self.settings.choose_settings and self.validation_sets:
-            seconds_left += _CHOICE_SECONDS * min(MAX_IMAGES, len(self.validation_sets[self.scored_name]))
 
         def write() -> None:
             if not all(map(math.isfinite, means)):
@@ -381,27 +333,3 @@ class Training(Progress):
             means, scores = self.score("the best model so far", best, self.scored_name)
             self.best_score, self.scores = means[self.metric], [scores]
             self.counted_score = self.best_score
-
-
-class _Losses(nn.Module):
-    """The losses as a module, because `DistributedDataParallel` averages the gradients of a module."""
-
-    def __init__(self, training: Training) -> None:
-        super().__init__()
-        self.model = training.model
-        self.forward = training.compute_losses
-
-
-def learning_rate(recipe: Recipe, step: int) -> float:
-    """Return the learning rate of a step, from 0: it rises linearly, then falls along half a cosine.
-
-    The schedule starts again after the steps of distillation.
-    """
-    n_steps = min(recipe.distill_steps, recipe.n_steps)
-    if step >= recipe.distill_steps:
-        step, n_steps = step - recipe.distill_steps, recipe.n_steps - recipe.distill_steps
-    n_warmup = math.ceil(recipe.warmup_share * n_steps)
-    if step < n_warmup:
-        return recipe.learning_rate * (step + 1) / n_warmup
-    progress = (step - n_warmup) / max(1, n_steps - n_warmup)
-    return recipe.learning_rate * 0.5 * (1 + math.cos(math.pi * progress))

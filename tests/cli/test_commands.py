@@ -78,9 +78,9 @@ def test_bad_options_end_in_one_line(argv, message, capsys):
 
 def test_fields_of_a_dataclass_are_options():
     parser = cli.Parser("test")
-    add_fields(parser, Recipe, n_annotations=1)
-    recipe = read_fields(parser.parse_args(["--nspix=7-9", "--lr=1"]), Recipe)
-    assert recipe == Recipe(n_spixels=CountRange(7, 9), learning_rate=1, n_annotations=1)
+    add_fields(parser, Recipe)
+    recipe = read_fields(vars(parser.parse_args(["--nspix=7-9", "--lr=1"])), Recipe)
+    assert recipe == Recipe(n_spixels=CountRange(7, 9), learning_rate=1)
 
 
 def test_help_shows_defaults_and_paths_in_the_repository():

@@ -1,13 +1,11 @@
-"""Help texts start with examples that run. They and the comments of the method use the terms of the field."""
+"""Help texts are short, and start with examples that run."""
 
-import ast
 import importlib
 import re
 import runpy
 import shlex
 import shutil
 import sys
-import tokenize
 from pathlib import Path
 
 import numpy as np
@@ -24,19 +22,6 @@ SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(
 SCRIPTS += [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
 GENERATORS = ["demo.make_clip", "demo.make_depth"]
 
-METHOD_PATTERNS = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
-METHOD_FILES = [path for pattern in METHOD_PATTERNS for path in sorted(cli.REPO_ROOT.glob(pattern))]
-
-_NONSTANDARD = (
-    r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"
-    r"|weight files?|imitates?|than chance|not proven|leads back|reduced|enlarged|specks|slivers|settles?"
-    r"|known objects|endings?|opacity|beside|left out|refused|anew|in the mean|on the way"
-)
-# These words have correct uses in the code, such as the image border and the class `Picture`.
-_AMBIGUOUS = r"pictures?|borders?|cuts?|merges|inner|the start|scored?|places?|archives?"
-NONSTANDARD_IN_COMMENTS = re.compile(rf"\b({_NONSTANDARD}|colours?|neighbours?)\b", re.IGNORECASE)
-NONSTANDARD_TERMS = re.compile(rf"\b({_NONSTANDARD}|{_AMBIGUOUS})\b", re.IGNORECASE)
-
 # These options are appended to the examples of a script, so that they finish in a moment.
 _TRAINING = "--train_iter 1 --batchsize 1 --crop_size 32 --nspix 4 --nworkers 0"
 SHORTENED = {
@@ -51,10 +36,10 @@ SHORTENED = {
 }
 
 
-def read_help(script, monkeypatch, capsys):
-    monkeypatch.setenv("COLUMNS", "1000")
+def read_help(script, monkeypatch, capsys, option="--help", n_columns=1000):
+    monkeypatch.setenv("COLUMNS", str(n_columns))
     monkeypatch.setenv("NO_COLOR", "1")
-    monkeypatch.setattr(sys, "argv", [script, "--help"])
+    monkeypatch.setattr(sys, "argv", [script, option])
     with pytest.raises(SystemExit) as caught:
         runpy.run_path(str(cli.REPO_ROOT / f"{script.replace('.', '/')}.py"), run_name="__main__")
     assert caught.value.code == 0
@@ -62,52 +47,40 @@ def read_help(script, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("script", SCRIPTS + GENERATORS)
-def test_help_starts_with_examples_and_uses_standard_terms(script, monkeypatch, capsys):
+def test_help_starts_with_examples(script, monkeypatch, capsys):
     text = read_help(script, monkeypatch, capsys)
     usage, blank, *rest = text.splitlines()
     assert usage.startswith("usage: ")
     assert blank == ""
     assert "examples:" in map(str.lower, rest[:3])
     assert "(default: )" not in text
-    assert NONSTANDARD_TERMS.findall(re.sub(r"`\w+`", "", text)) == []
-
-
-def read_prose(path):
-    """Return the comments and docstrings of a file, without code in backticks and parameter names."""
-    with tokenize.open(path) as file:
-        tokens = tokenize.generate_tokens(file.readline)
-        texts = [token.string for token in tokens if token.type == tokenize.COMMENT]
-    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
-        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):
-            texts.append(ast.get_docstring(node) or "")
-    prose = re.sub(r"`[^`]*`|^[\w, ]+ : ", "", "\n".join(texts), flags=re.MULTILINE)
-    return " ".join(prose.split())
-
-
-def test_comments_of_the_method_use_standard_terms():
-    found = {path.name: NONSTANDARD_IN_COMMENTS.findall(read_prose(path)) for path in METHOD_FILES}
-    assert {"slic.py", "merge_cost.py", "encoder.py"} <= found.keys()
-    assert {name: terms for name, terms in found.items() if terms} == {}
 
 
 def test_installed_command_names_only_bundled_files(monkeypatch, capsys):
-    text = read_help("segment", monkeypatch, capsys).replace("segment.py", "ssn-superpixels")
+    text = read_help("segment", monkeypatch, capsys, "--help_all").replace("segment.py", "ssn-superpixels")
     assert re.findall(r"\w+\.(?:py|md)\b|(?<!the bundled )\b(?:demo|trained_models)/", text) == []
 
 
-def test_main_options_come_first(monkeypatch, capsys):
-    text = read_help("train_optflow_composite_model", monkeypatch, capsys)
-    options = re.findall(r"^  (--\w+)", text, re.MULTILINE)
-    assert options[:2] == ["--davis2017_root", "--davis_optflow_folder"]
-    assert len(options) == len(set(options))
+@pytest.mark.parametrize(
+    "script", [name for name in SCRIPTS if re.search("(base|composite)_model|segment", name)]
+)
+def test_help_is_short_and_help_all_is_complete(script, monkeypatch, capsys):
+    short, complete = (read_help(script, monkeypatch, capsys, each, 80) for each in ("--help", "--help_all"))
+    assert len(short.splitlines()) <= 90
+    assert "--help_all" in short
+    assert len(re.findall(r"^  --\w+", short, re.MULTILINE)) >= 10
+    options = vars(importlib.import_module(script).build_parser().parse_args([]))
+    assert options.keys() <= set(re.findall(r"^  --(\w+)", complete, re.MULTILINE))
 
 
 def test_help_gives_the_values_of_the_recipes(monkeypatch, capsys):
     text = read_help("train_optflow_composite_model", monkeypatch, capsys)
-    assert "recipes set 5 in cpu/folder (--data_root), 16 in gpu (default: 6)" in text
-    assert "12000 in gpu, an automatic value in folder (--data_root) (default: 500000)" in text
+    assert "recipes set 5 in cpu/folder, 16 in gpu (default: 6)" in text
+    assert "12000 in gpu, an automatic value in folder (default: 500000)" in text
     assert "--teacher" not in text
-    assert "recipes set contour in cpu/gpu" in read_help("train_base_model", monkeypatch, capsys)
+    assert "recipes set contour in cpu/gpu" in read_help(
+        "train_base_model", monkeypatch, capsys, "--help_all"
+    )
 
 
 @pytest.fixture

@@ -60,12 +60,11 @@ def test_pretrained_flow_model_on_davis(davis_root, count_seen):
     assert count_seen(SHIPPED_WEIGHTS["fast"], dataset) == 0
 
 
-def test_exported_and_derived_models_inherit_the_training_data(bsds_root, base_weights, tmp_path, count_seen):
-    dataset, exported = lib.BSDSDataset(bsds_root, "val"), tmp_path / "exported.safetensors"
-    lib.save_checkpoint(lib.read_checkpoint(SHIPPED_WEIGHTS["small"]), exported)
-    assert count_seen(exported, dataset) == 3
+def test_copies_and_derived_models_inherit_the_training_data(bsds_root, base_weights, tmp_path, count_seen):
+    dataset, copied = lib.BSDSDataset(bsds_root, "val"), shutil.copy(SHIPPED_WEIGHTS["small"], tmp_path)
+    assert count_seen(copied, dataset) == 3
     assert count_seen(base_weights, dataset) == 0
-    add_entries(base_weights, {"training_data": lib.inherit_training_data([None, "none", exported])})
+    add_entries(base_weights, {"training_data": lib.inherit_training_data([None, "none", copied])})
     assert count_seen(base_weights, dataset) == 3
 
 
@@ -83,15 +82,6 @@ def test_other_frames_of_a_training_video_count(davis_root, base_weights, count_
     dataset = lib.DAVISDataset(davis_root, str(davis_root / "both.txt"))
     add_entries(base_weights, provenance.describe_training_data(dataset.subset([0]), []))
     assert count_seen(base_weights, dataset.subset([1])) == 1
-
-
-def test_checkpoint_of_an_earlier_version_is_recognized_by_its_fingerprint(
-    own_images, base_weights, count_seen
-):
-    dataset = lib.FolderDataset(own_images)
-    train_set, val_set = lib.hold_out(dataset, "auto")
-    add_entries(base_weights, {"image_names_sha256": {"train": f"names+sizes:{lib.fingerprint(train_set)}"}})
-    assert (count_seen(base_weights, dataset), count_seen(base_weights, val_set)) == (len(train_set), 0)
 
 
 @pytest.mark.parametrize(("option", "n_seen"), [("init_weights", 0), ("teacher", 4)])

@@ -10,7 +10,7 @@ import train_base_model
 import train_contours
 from helpers import fails_with, make_quadrants
 from lib.files.weights import add_contours, load_model, read_checkpoint, save_checkpoint
-from lib.legacy.contours import find_contours
+from lib.legacy.names import find_contours
 from lib.outputs.export import export_model
 from model import ContourNetwork
 from ssn_superpixels import Segmenter

@@ -1,35 +1,25 @@
 """The composites of versions 1.8 and 1.9 still train, so that their runs resume."""
 
 import json
-from contextlib import nullcontext
 
 import numpy as np
 import pytest
 import torch
 
-from lib.datasets.base import SegmentedImage
 from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS, N_FLOW_DESCRIPTORS
 from lib.files.weights import load_model, shipped_weights
 from lib.legacy.composite import CompositeSSNModel
 from lib.legacy.crops import ExtraContourCrops
-from lib.legacy.tasks import build_gated_tasks
+from lib.legacy.tasks import GatedBoundaryTask
 from lib.losses import boundary_loss
 from lib.segmenter import Segmenter
 from lib.training import CountRange, Recipe, run_training
+from scenes import make_scenes
 
 ROWS, COLS = np.mgrid[:48, :68]
 
 
-def make_scene(idx):
-    """Return a box that only depth shows."""
-    box = (abs(ROWS - 24) < 12) & (abs(COLS - 24 - 6 * idx) < 13)
-    depth = np.where(box, 1.0, 4 - ROWS / 48).astype(np.float32)
-    return SegmentedImage(
-        str(idx), np.full((48, 68, 3), 128, np.uint8), [box.astype(np.int32)], depth[..., None]
-    )
-
-
-SCENES = [make_scene(idx) for idx in range(3)]
+SCENES = make_scenes("depth", 3, (48, 68))
 RECIPE = Recipe(n_steps=8, batch_size=1, boundary_crops=2, crop_size=32, n_spixels=CountRange(4, 4))
 
 
@@ -105,10 +95,10 @@ def test_the_learning_rate_reaches_the_boundary_network():
     changes = []
     for rate in (1e-3, 1e-6):
         model, scales = build_composite()
-        task = build_gated_tasks(model, scales, RECIPE, None, nullcontext)["boundaries"]
+        task = GatedBoundaryTask(model, scales, RECIPE, None)
         bias = model.extra_contours.output_conv.bias
         before, bias.grad = bias.item(), torch.ones(1)
-        task.update_weights(rate, max_grad_norm=1)
+        task.update_weights(rate)
         changes.append(abs(bias.item() - before))
     assert changes[0] > 100 * changes[1]
 

@@ -1,5 +1,6 @@
-"""A registered feature network trains, resumes, reloads, exports and tiles, with no other edit."""
+"""A registered network trains, resumes, reloads, exports and tiles, with no other edit."""
 
+import importlib
 import re
 import shlex
 import shutil
@@ -12,8 +13,12 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+import eval_optflow_composite_model
 import export_model
+import lib
+import segment
 import train_base_model
+import train_optflow_composite_model
 from lib.cli import REPO_ROOT
 from lib.encoding import tiling
 from lib.files.weights import load_model, read_checkpoint
@@ -22,9 +27,12 @@ from lib.networks.registry import register_architecture
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
+from lib.training import Recipe
 from lib.training.optimizers import build_optimizers
 from model import SSNModel
+from scenes import make_scenes, write_scenes
 
+METHOD_PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")
 SHORT = "--crop_size 48 --nspix 6 --val_nspix 8 --batchsize 1 --nworkers 0 --device cpu --precision fp32"
 
 
@@ -85,7 +93,7 @@ def test_a_large_image_has_no_seams(architecture, monkeypatch):
 
 def test_output_layers_are_trained_by_adamw_whatever_their_name():
     model = SSNModel(4, n_mid_channels=4, architecture="TwoHeads")
-    muon, _ = build_optimizers("muon", model, 1e-3)
+    muon, _ = build_optimizers(Recipe(), model)
     (hidden,) = muon.param_groups[0]["params"]
     assert hidden is model.feature_extract.network.stem.weight
 
@@ -118,10 +126,7 @@ def test_it_exports(tmp_path):
 @pytest.mark.integration
 def test_the_example_of_the_manual(bsds_root, tmp_path):
     """Add the file to a copy of the repository, and run the command with fewer and smaller crops."""
-    section = (
-        (REPO_ROOT / "docs/method.md").read_text("utf-8").split("### Adding a network\n")[1].split("\n##")[0]
-    )
-    assert len(section.strip().splitlines()) <= 25
+    section = METHOD_PAGE.split("### Adding a feature network\n")[1].split("\n##")[0]
     source, command = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")
     (tmp_path / "trained_models").symlink_to(REPO_ROOT / "trained_models")
@@ -132,3 +137,46 @@ def test_the_example_of_the_manual(bsds_root, tmp_path):
     subprocess.run([sys.executable, *words, *SHORT.split(), "--train_iter=3"], cwd=tmp_path, check=True)
     checkpoint = read_checkpoint(tmp_path / "log_plain/best_model.pth")
     assert (checkpoint["model_args"]["architecture"], checkpoint["step"]) == ("plain", 3)
+
+
+@pytest.fixture
+def plain_fusion(monkeypatch, tmp_path):
+    """Register the fusion network of the manual, and return its class."""
+    (source,) = re.findall(r"```python\n(# lib/networks/plain_fusion.*?)```", METHOD_PAGE, re.DOTALL)
+    monkeypatch.setitem(registry.FUSION_ARCHITECTURES, "plain", None)
+    del registry.FUSION_ARCHITECTURES["plain"]
+    (tmp_path / "plain_fusion.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "plain_fusion", raising=False)
+    importlib.import_module("plain_fusion")
+    return registry.FUSION_ARCHITECTURES["plain"]
+
+
+@pytest.mark.slow
+def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_scenes("data", make_scenes("depth", 2))
+    data, short = "--data_root data/images", "--train_iter 1 --batchsize 2 --val_nspix 6"
+    train_base_model.main(f"{data} {short} --recipe adapt --fusion_architecture plain --out_dir a".split())
+    data += " --extra data/depth"
+    on_adapted = f"{data} {short} --base_model_weights a/last_model.pth --out_dir b"
+    with pytest.raises(InputError, match="must be plain, as in the adapted model"):
+        train_optflow_composite_model.main(f"{on_adapted} --fusion_architecture unet".split())
+    train_optflow_composite_model.main(on_adapted.split())
+    train_optflow_composite_model.main(f"{data} {short} --fusion_architecture plain --out_dir c".split())
+    assert train_optflow_composite_model.main(["--resume=c/last_model.pth", "--train_iter=2"]).step == 2
+    for run in "abc":
+        assert isinstance(load_model(f"{run}/last_model.pth").model.fusion, plain_fusion)
+
+    weights = "--comp_model_weights c/best_model.pth --nspix 6"
+    (rows,) = eval_optflow_composite_model.main(f"{data} {weights} --nworkers 0".split()).values()
+    assert (rows[-1]["method"], rows[-1]["n_spixels"]) == ("composite", 6)
+    segment.main(f"data/images/depth_0.png --extra data/depth {weights} --save_labels a.npy".split())
+    assert np.load("a.npy").max() == 5
+
+
+@pytest.mark.integration
+def test_a_fusion_network_exports(plain_fusion, tmp_path):
+    loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
+    torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")
+    assert export_model.main([f"--weights={tmp_path}/own.pth", f"--out={tmp_path}/own.pt2"])[2] < 1e-2

@@ -108,6 +108,8 @@ def test_training_crops_are_stretched_like_their_whole_image():
     def first_crop(image_rgb):
         scenes = [make_scene(shape=IMAGE.shape[:2])._replace(image_rgb=image_rgb)]
         settings = Recipe(), RunSettings(n_workers=0), torch.device("cpu")
-        return next(training_batches(scenes, {"a": (ContourCrops, 1)}, *settings))["a"]["image_rgb"]
+        return next(
+            training_batches(scenes, {"a": (lambda images: ContourCrops(images, Recipe()), 1)}, *settings)
+        )["a"]["image_rgb"]
 
     assert (first_crop(DARK) - first_crop(IMAGE)).abs().mean() < 0.05

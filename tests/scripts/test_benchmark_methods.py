@@ -8,10 +8,10 @@ import pytest
 from skimage.data import coffee
 
 from benchmarks import benchmark_methods
+from docs.make_pictures import plot_accuracy_time
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.evaluation.methods import Baseline, Setting
-from lib.outputs.plots import plot_accuracy_time
 
 
 def read_rows(printed):

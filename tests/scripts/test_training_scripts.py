@@ -108,7 +108,7 @@ def test_a_recipe_that_has_changed_since_changes_no_run(written_bsds, run_folder
     torch.save(checkpoint, last_model)
     options = ["--recipe=cpu", "--train_iter=7", "--resume=auto"]
     training = train(train_base_model, *options, bsds_root=written_bsds, out_dir=run_folder)
-    assert (training.step, training.teacher, training.model.contours) == (7, None, None)
+    assert (training.step, training.recipe.distill_steps, training.model.contours) == (7, 0, None)
 
 
 def test_options_of_images_are_resumed(tmp_path):

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import torch
+from scipy.ndimage import distance_transform_edt
 
-from lib.datasets.base import SegmentedImage
 from lib.files.weights import add_contours, load_model
 from lib.losses import detector_loss
 from lib.runtime.defaults import VOID
@@ -13,21 +13,15 @@ from lib.training import CountRange, Recipe, run_training
 from lib.training.contour_network import start_contour_network
 from lib.training.crops import ContourCrops, boundary_targets
 from lib.training.state import Training
-from lib.training.tasks import Task
+from lib.training.tasks import DetectorTask, SlicTask
 from model import ContourNetwork
+from scenes import make_scenes
 
-
-class Halves(torch.utils.data.Dataset):
-    """Images of two halves, which one of two people tells apart."""
-
-    def __len__(self):
-        return 3
-
-    def __getitem__(self, idx):
-        labels = np.zeros((200, 240), np.int32)
-        labels[:, 120:] = 1
-        image_rgb = np.repeat(np.uint8(60 + 100 * labels)[..., None], 3, axis=2)
-        return SegmentedImage(f"{idx}", image_rgb, [labels, np.zeros_like(labels)])
+# Only one of two annotators has marked the disk.
+SCENES = [
+    each._replace(annotations=[each.annotations[0], 0 * each.annotations[0]])
+    for each in make_scenes("rgb", 3)
+]
 
 
 def test_backbone_comes_from_the_hugging_face_cache(tmp_path, monkeypatch):
@@ -47,17 +41,16 @@ def test_backbone_comes_from_the_hugging_face_cache(tmp_path, monkeypatch):
         start_contour_network()
 
 
-def test_contours_are_the_share_of_people_who_drew_them():
-    crops = ContourCrops(Halves(), Recipe(seed=3))
-    samples = [crops[idx] for idx in range(6)]
-    assert {sample["image_rgb"].shape for sample in samples} == {(3, 160, 160)}
-    for image_rgb, contours, is_annotated in (sample.values() for sample in samples):
+def test_the_target_is_the_fraction_of_annotators_who_marked_a_boundary():
+    crops = ContourCrops(SCENES, Recipe(seed=3))
+    for idx in range(6):
+        image_rgb, contours, is_annotated = crops[idx].values()
+        assert image_rgb.shape == (3, 160, 160)
         assert is_annotated.all()
-        assert set(contours.unique().tolist()) <= {0.0, 0.5}
-        columns = contours[0].amax(dim=0).nonzero().flatten()
-        sides = image_rgb[0, 0, columns]
-        assert len(columns) in (0, 2)
-        assert len(columns) == 0 or (sides[0] - sides[1]).abs() > 0.1
+        assert set(contours.unique().tolist()) == {0.0, 0.5}
+        is_red = ((image_rgb[0] > 0.9) & (image_rgb[1] < 0.15)).numpy()
+        distances = np.where(is_red, distance_transform_edt(is_red), distance_transform_edt(~is_red))
+        assert distances[contours[0] > 0].max() < 8
 
 
 def test_void_is_neither_a_boundary_nor_its_absence():
@@ -77,11 +70,13 @@ def test_void_pixels_get_no_loss():
 
 
 def test_gradients_are_clipped_per_network():
-    weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
-    weights[0].grad, weights[1].grad = torch.tensor([0.5]), torch.tensor([100.0])
-    tasks = [Task(ContourCrops, 1, None, [torch.optim.SGD([weight])]) for weight in weights]
-    assert [task.update_weights(learning_rate=1, max_grad_norm=1) for task in tasks] == [0.5, 100]
-    assert [weight.item() for weight in weights] == pytest.approx([-0.5, -1])
+    model, scales, *_ = load_model("fast")
+    tasks = [task(model, scales, Recipe(contour_crops=1), None) for task in (SlicTask, DetectorTask)]
+    weights = [next(network.parameters()) for network in (model.feature_extract, model.contours)]
+    for weight, norm in zip(weights, (0.5, 100), strict=True):
+        weight.grad = torch.full_like(weight, norm / weight.numel() ** 0.5)
+    assert [float(task.update_weights(1e-3)) for task in tasks] == pytest.approx([0.5, 100], rel=1e-3)
+    assert [float(weight.grad.norm()) for weight in weights] == pytest.approx([0.5, 1], rel=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -106,9 +101,9 @@ def test_detector_is_dropped_only_if_it_harms_significantly(
         start.model,
         start.scales,
         Recipe(n_steps=2, batch_size=1, contour_crops=1, crop_size=40, n_spixels=CountRange(6, 9)),
-        train_set=Halves(),
-        validation_sets={"halves": Halves()},
-        score="halves_asa",
+        train_set=SCENES,
+        validation_sets={"val": SCENES},
+        score="val_asa",
         device=torch.device("cpu"),
         merging=start.merging,
         out_dir=tmp_path / "log",

@@ -1,5 +1,7 @@
 """Random crops: the same for a seed however they are loaded, and right in their geometry."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -27,7 +29,7 @@ def test_images_held_in_memory_give_the_same_crops(bsds_root):
     held, read = (
         training_batches(
             dataset,
-            {"features": (TrainingCrops, 3)},
+            {"features": (partial(TrainingCrops, recipe=recipe), 3)},
             recipe,
             RunSettings(data_on_device=value, n_workers=0),
             CPU,
@@ -41,7 +43,10 @@ def test_images_held_in_memory_give_the_same_crops(bsds_root):
 def test_batches_do_not_depend_on_workers_or_interruptions():
     dataset = SyntheticDataset(3)
     recipe = Recipe(n_annotations=1, crop_size=32, batch_size=2, n_steps=2)
-    crops = {"two": (TrainingCrops, 2), "one": (TrainingCrops, 1)}  # with tensors of the same names
+    crops = {
+        "two": (partial(TrainingCrops, recipe=recipe), 2),
+        "one": (partial(TrainingCrops, recipe=recipe), 1),
+    }  # with tensors of the same names
     first, second = training_batches(dataset, crops, recipe, RunSettings(n_workers=1), CPU)
     settings = RunSettings(n_workers=0)
     (resumed,) = training_batches(dataset, crops, recipe, settings, CPU, step=1, first_sample=2)

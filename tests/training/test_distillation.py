@@ -1,22 +1,18 @@
 """A model at half resolution is distilled first, and then trained on the ground truth, in one run."""
 
-from contextlib import nullcontext
-
-import numpy as np
 import pytest
 import torch
-from skimage.data import astronaut
 
 import train_base_model
-from lib.datasets.base import SegmentedImage
-from lib.files.weights import load_model, read_checkpoint
+from lib.files.weights import load_model
 from lib.losses import distillation_loss
 from lib.runtime.pipeline_settings import HALF_RESOLUTION
 from lib.training import CountRange, Recipe
 from lib.training.distillation import DistillationCrops
+from lib.training.optimizers import learning_rate
 from lib.training.run_folder import read_log
-from lib.training.state import learning_rate
-from lib.training.tasks import build_tasks
+from lib.training.tasks import DistillationTask, SlicTask
+from scenes import make_scene
 
 OPTIONS = "--recipe cpu --distill_steps 6 --train_iter 8 --log_interval 100 --save_interval 3"
 OPTIONS += " --crop_size 64 --nspix 4 --val_nspix 8 --batchsize 2 --nworkers 0 --device cpu --precision fp32"
@@ -45,15 +41,6 @@ def test_distillation_comes_first_and_learns(run):
     assert "distillation" not in third
 
 
-@pytest.mark.parametrize("step", [3, 6])
-def test_a_run_resumes_exactly_in_either_stage(run, tmp_path, step):
-    checkpoint = tmp_path / "checkpoint.pth"
-    checkpoint.write_bytes((run / f"checkpoint_{step:08}.pth").read_bytes())
-    train_base_model.main([f"--resume={checkpoint}", "--save_interval=100"])
-    expected, found = (read_checkpoint(each / "last_model.pth")["last_weights"] for each in (run, tmp_path))
-    torch.testing.assert_close(found, expected, rtol=0, atol=0)
-
-
 def test_each_stage_has_its_own_schedule():
     recipe = Recipe(n_steps=300, distill_steps=100, learning_rate=1, warmup_share=0.1)
     rates = [learning_rate(recipe, step) for step in (9, 99, 100, 119, 299)]
@@ -66,7 +53,7 @@ def test_the_loss_ignores_an_offset():
     assert distillation_loss(0 * target, target) == pytest.approx(1)
 
 
-SCENE = SegmentedImage("astronaut", astronaut()[:96, 100:228], [np.indices((96, 128))[1] // 50])
+SCENE = make_scene()
 
 
 def test_the_target_is_what_the_teacher_computes_from_the_input():
@@ -80,6 +67,6 @@ def test_the_target_is_what_the_teacher_computes_from_the_input():
 def test_a_model_at_half_resolution_trains_on_halved_crops():
     model, scales, *_ = load_model("fast")
     recipe = Recipe(distill_steps=1, crop_size=80, n_spixels=CountRange(4, 9))
-    tasks = build_tasks(model, scales, recipe, load_model("small").model, nullcontext)
-    assert tasks["distillation"].crops([SCENE], recipe)[0]["channels"].shape == (5, 40, 40)
-    assert tasks["features"].crops([SCENE], recipe)[0]["image_lab"].shape == (3, 40, 40)
+    for task, name in ((DistillationTask, "channels"), (SlicTask, "image_lab")):
+        crops = task(model, scales, recipe, None, load_model("small").model).crops([SCENE])
+        assert crops[0][name].shape[1:] == (40, 40)

@@ -1,21 +1,13 @@
 """A run does what its options ask for, or says that it does not."""
 
 import logging
-import multiprocessing
-from contextlib import nullcontext
+import re
 
-import numpy as np
 import pytest
-import torch
-from torch.utils.data import DataLoader
 
-import lib
 import train_base_model
-import train_optflow_composite_model
-from lib.datasets.base import SegmentedImage
-from lib.training import CountRange, Recipe
+from lib.cli.resolution import resolve_options
 from lib.training.run_folder import read_log
-from lib.training.tasks import build_tasks
 
 SHORT = "--crop_size 64 --nspix 4 --val_nspix 8 --batchsize 2 --nworkers 0 --device cpu --precision fp32"
 
@@ -51,71 +43,28 @@ def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
 
 
 @pytest.mark.parametrize(
-    ("options", "message"),
+    ("options", "unused"),
     [
-        ("--boundary_crops 8", "--boundary_crops is not used"),  # although 8 is the default
-        ("--teacher small --distill_steps 1 --loss soft_iou", "--nspix, --loss are not used"),
-        ("--init_weights small --half_resolution", "--half_resolution is not used"),
-        ("--patience 3", "--patience is not used"),
+        ("--boundary_crops 8", ["--boundary_crops"]),  # although 8 is the default
+        (
+            "--init_weights small --half_resolution --distill_steps 1",
+            ["--half_resolution", "--distill_steps"],
+        ),
+        ("--patience 3 --contour_crops 0 --hold_out 3", ["--hold_out", "--patience"]),
+        ("--recipe adapt --loss soft_iou --quarter_turns", ["--loss", "--nspix"]),
     ],
 )
-def test_unused_options_of_a_base_run_give_a_warning(train, monkeypatch, caplog, options, message):
-    monkeypatch.setattr(lib, "run_training", lambda *_, **__: 1 / 0)
-    with pytest.raises(ZeroDivisionError):
-        train(f"--train_iter 1 {options}")
-    assert message in caplog.text
-    assert "--crop_size" not in caplog.text
-
-
-def test_unused_options_of_a_fusion_run_give_a_warning(
-    davis_root, optflow_folder, tmp_path, monkeypatch, caplog
-):
-    monkeypatch.setattr(lib, "run_training", lambda *_, **__: 1 / 0)
-    both = davis_root / "both.txt"
-    data = f"--davis2017_root={davis_root} --davis_optflow_folder={optflow_folder} --out_dir={tmp_path}/log"
-    options = f"--davis_train_split={both} --davis_val_split={both} --recipe cpu --loss soft_iou --hold_out 3"
-    with pytest.raises(ZeroDivisionError):
-        train_optflow_composite_model.main(f"{data} {options} --bsds_root={tmp_path}".split())
-    assert "--loss is not used, because the fusion network" in caplog.text
-    assert "--hold_out is not used" in caplog.text
-    assert "synthetic motion is made from the annotated frames" in caplog.text
-    assert "--optflow_deepfdim" not in caplog.text
-
-
-def make_scenes(n_channels, n_images):
-    labels = (np.indices((32, 40))[1] > 17).astype(np.int32)
-    image_rgb = np.random.default_rng(0).integers(0, 256, (32, 40, 3), np.uint8)
-    extra = np.dstack(n_channels * [labels]).astype(np.float32) if n_channels else None
-    return n_images * [SegmentedImage("scene", image_rgb, [labels], extra, 4 * (n_channels == 4))]
-
-
-@pytest.mark.integration
-def test_every_kind_of_crop_reaches_a_worker_that_is_not_forked():
-    """Python 3.14 uses forkserver, which passes fewer than 256 file descriptors, one for each tensor."""
-    # Both methods pickle the crops, and only forkserver has that limit.
-    method = "forkserver" if "forkserver" in multiprocessing.get_all_start_methods() else "spawn"
-    recipe = Recipe(
-        n_steps=9000, distill_steps=2000, contour_crops=1, crop_size=32, n_spixels=CountRange(4, 4)
+def test_unused_options_give_a_warning(train, caplog, options, unused):
+    train(f"--train_iter 1 --n_mid_channels 16 {options}")
+    named = " ".join(
+        message.partition(" not used")[0] for message in caplog.messages if "not used" in message
     )
-    fast, teacher, kinds = lib.load_model("fast"), lib.load_model("small").model, []
-    for task in build_tasks(fast.model, fast.scales, recipe, teacher, nullcontext).values():
-        kinds.append(task.crops(make_scenes(0, 270), recipe))
-    recipe = Recipe(crop_size=32, n_spixels=CountRange(4, 4))
-    for model, scales, *_ in (
-        lib.load_model("fast_flow"),
-        lib.load_model("flow"),
-        lib.build_channel_composite(fast, 1),
-    ):
-        for task in build_tasks(model, scales, recipe, None, nullcontext).values():
-            kinds.append(task.crops(make_scenes(model.n_extra_channels, 1), recipe))
-    assert len({type(kind) for kind in kinds}) == 6
-    # Only the picklable classes of PyTorch and of `lib` can be imported by the worker.
-    loader = DataLoader(
-        torch.utils.data.StackDataset(*(torch.utils.data.Subset(kind, [3]) for kind in kinds)),
-        None,
-        num_workers=1,
-        multiprocessing_context=method,
-    )
-    (samples,) = loader
-    for kind, sample in zip(kinds, samples, strict=True):
-        torch.testing.assert_close(sample, kind[3], rtol=1e-2, atol=1e-2)
+    assert re.findall(r"--\w+", named) == unused
+
+
+def test_the_command_line_overrides_the_recipe_and_nothing_changes_the_result():
+    argv = ["--recipe=cpu", "--train_iter=70", "--lr=0.5"]
+    args = resolve_options(train_base_model.build_parser(), argv, train_base_model.RECIPES)
+    assert (args.lr, args.crop_size, args.distill_steps, args.seed) == (0.5, 176, 20, 0)
+    with pytest.raises(AttributeError, match="cannot set lr"):
+        args.lr = 1

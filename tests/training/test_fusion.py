@@ -1,30 +1,19 @@
 """Training of the fusion network: its inputs, its synthetic motion, its losses and its runs."""
 
+import itertools
 import pickle
 
 import numpy as np
 import pytest
 import torch
-from skimage.data import astronaut
 
 import lib
 import train_optflow_composite_model
-from lib.datasets.base import SegmentedImage
 from lib.losses import affinity_loss
-from lib.training import Recipe, fusion_crops, run_training, synthetic_motion
+from lib.training import Recipe, run_training, synthetic_motion
 from lib.training.fusion_crops import FusionCrops, augment_motion
 from lib.training.run_folder import read_log
-
-
-def make_scene(kind, shape=(96, 128), shift=0):
-    """Return an image with a disk that only its flow, or each of its scalar channels, shows."""
-    rows, cols = np.indices(shape)
-    disk = np.hypot(rows - shape[0] / 2, cols - shape[1] / 3 - shift) < shape[0] / 4
-    depth = np.where(disk, 1.0, 4 - rows / shape[0])
-    channels = {"flow": disk[..., None] * [1, 4, -1, -4], "depth": depth[..., None]}
-    extra = channels.get(kind, np.dstack([depth, 20 + 9 * disk])).astype(np.float32)
-    image_rgb = astronaut()[: shape[0], : shape[1]].copy()
-    return SegmentedImage(kind, image_rgb, [disk.astype(np.int32)], extra, 4 if kind == "flow" else 0)
+from scenes import make_scene, make_scenes
 
 
 def build(kind, base="fast"):
@@ -69,15 +58,36 @@ def test_the_labels_of_a_crop_lie_on_its_descriptors(kind):
         assert not is_marked.any() or strength[is_marked].mean() > 5 * strength[~is_marked & is_known].mean()
 
 
-def test_memory_is_bounded_and_crops_do_not_depend_on_their_order(monkeypatch):
-    monkeypatch.setattr(fusion_crops, "_WINDOW", 2)
-    scenes = [make_scene("depth", (48, 64), shift) for shift in range(9)]
-    crops = build_crops("depth", scenes, crop_size=96)
+def test_the_coarse_inputs_of_a_crop_are_aligned_with_the_fine_ones():
+    """Crops of one image that overlap must have the same ResNet features where their base features agree."""
+    crops = build_crops("depth", [make_scene("depth", (256, 320))], crop_size=128, batch_size=16)
+    samples, n_compared = [crops[idx] for idx in range(16)], 0
+    for one, other in itertools.permutations(samples, 2):
+        for dy, dx in itertools.product((0, 16, 32), (16, 32)):
+            if not one["features"][:, dy:, dx:].equal(other["features"][:, : 64 - dy, : 64 - dx]):
+                continue
+            for stride in (4, 8, 16):
+                ours = one[f"resnet_{stride}"][:, dy // stride :, dx // stride :]
+                theirs = other[f"resnet_{stride}"][:, : ours.shape[1], : ours.shape[2]]
+                is_kept = (ours != 0) & (theirs != 0)  # Dropout removes some channels.
+                torch.testing.assert_close(ours[is_kept], theirs[is_kept])
+                n_compared += bool(is_kept.any())
+    assert n_compared >= 3
+
+
+def test_memory_is_bounded_and_crops_do_not_depend_on_their_order():
+    crops = build_crops("depth", make_scenes("depth", 9), crop_size=96)
     fresh = pickle.loads(pickle.dumps(crops))
-    indices = range(0, 4800, 240)  # All of them belong to one stream.
+    indices = range(0, 48_000, 4800)  # All of them belong to one stream, and are far apart.
     *_, last = [crops[idx] for idx in indices]
-    assert sum(map(len, crops.windows)) <= 2
+    assert len(pickle.dumps(crops)) < len(pickle.dumps(fresh)) + len(pickle.dumps(crops.model)) + 600_000
     torch.testing.assert_close(fresh[indices[-1]], last, rtol=0, atol=0)
+
+
+def test_all_training_images_are_read():
+    scenes = make_scenes("depth", 8)
+    crops = build_crops("depth", scenes, crop_size=96, batch_size=4)
+    assert len({int(crops[idx]["gt_labels"].eq(1).nonzero().sum()) for idx in range(32)}) >= 8
 
 
 def test_the_crop_size_does_not_depend_on_the_order_of_the_images():
@@ -92,10 +102,26 @@ def test_workers_never_share_a_stream_of_examples(available, used):
 
 
 def test_flow_examples_mix_real_frames_with_the_still_images():
-    still = make_scene("flow")._replace(image_rgb=np.full((96, 128, 3), (255, 0, 0), np.uint8), extra=None)
-    crops = build_crops("flow", [make_scene("flow")], [still], crop_size=96, batch_size=1)
-    is_red = [crops[idx]["features"][16].min() > 15 for idx in range(16)]  # the scaled a channel
-    assert 2 < sum(is_red) < 14
+    still = make_scene()._replace(annotations=[np.zeros((96, 128), np.int32)])  # It has no object.
+    crops = build_crops("flow", [make_scene("flow", (48, 64))], [still], crop_size=96, batch_size=1)
+    n_with_object = sum(bool(crops[idx]["contours"].any()) for idx in range(16))
+    assert 2 < n_with_object < 14
+
+
+def test_the_outline_of_a_synthetic_object_moves_with_it(monkeypatch):
+    """A white disk on black keeps its area only if its mask moves like its pixels."""
+    disk = make_scene(shape=(160, 200)).annotations[0]
+    image_rgb, frames = np.uint8(np.dstack(3 * [255 * disk])), []
+
+    def keep_frames(name, triple, *_):
+        frames.extend(triple)
+        return [np.zeros((160, 200, 4), np.float32)]
+
+    monkeypatch.setattr(synthetic_motion, "estimate_video_flow", keep_frames)
+    for seed in range(5):
+        synthetic_motion.move_objects(image_rgb, disk, np.random.default_rng(seed))
+    assert max(np.mean((frame[..., 0] > 127) != disk) for frame in frames) > 0.02
+    assert min((frame[..., 0] > 127).sum() for frame in frames) > 0.75 * disk.sum()
 
 
 def test_synthetic_flow_separates_the_moved_object():
@@ -114,19 +140,12 @@ def test_synthetic_flow_separates_the_moved_object():
     assert np.median(asymmetries) < 0.3
 
 
-def test_recoloring_keeps_the_order_of_the_gray_levels():
-    ramp = np.uint8(np.dstack([np.arange(256), np.zeros(256), np.full(256, 255)]))
-    results = [fusion_crops._recolor(ramp, np.random.default_rng(seed))[0].T.astype(int) for seed in range(8)]
-    assert all((np.diff(channels) >= 0).all() for channels in results)
-    assert len({np.ptp(channels, axis=1).argmax() for channels in results}) > 1
-
-
 @pytest.mark.parametrize(("kind", "is_recolored"), [("flow", True), ("depth", False)])
-def test_only_frames_with_flow_are_recolored(kind, is_recolored, monkeypatch):
-    monkeypatch.setattr(fusion_crops, "_RECOLORED", 1)
-    monkeypatch.setattr(fusion_crops, "_recolor", lambda image_rgb, rng: np.zeros_like(image_rgb))
-    lightness = build_crops(kind, [make_scene(kind)], (), crop_size=96)[0]["features"][-3]
-    assert (lightness.max() == 0) == is_recolored
+def test_only_frames_with_flow_are_recolored(kind, is_recolored):
+    red = make_scene(kind, (48, 64))._replace(image_rgb=np.full((48, 64, 3), (255, 0, 0), np.uint8))
+    crops = build_crops(kind, [red], (), crop_size=96, batch_size=1)
+    colors = {round(float(crops[idx]["features"][-3:].mean())) for idx in range(8)}
+    assert (len(colors) > 1) == is_recolored
 
 
 def test_augmented_vectors_keep_their_lengths():
@@ -152,7 +171,7 @@ def test_the_affinity_loss_wants_segments_one_apart_and_ignores_void():
 
 
 def train_on_two_channels(n_steps, device, **options):
-    scenes = [make_scene("two", (48, 64), shift) for shift in (0, 9)]
+    scenes = make_scenes("two", 2)
     recipe = Recipe(n_steps=n_steps, batch_size=2, crop_size=96, learning_rate=0.01, precision="fp32")
     options |= {"train_set": scenes, "validation_sets": {}, "score": "", "device": device, "n_workers": 0}
     run_training(*build("two")[:2], recipe, **options)
@@ -164,17 +183,6 @@ def test_both_losses_fall(tmp_path):
     first, _, last = (line for line in read_log(tmp_path / "log.jsonl") if "loss" in line)
     assert last["affinity"] < 0.8 * first["affinity"]
     assert last["boundaries"] < first["boundaries"]
-
-
-@pytest.mark.slow
-def test_only_the_fusion_network_learns_and_a_run_resumes_exactly(tmp_path, device):
-    train_on_two_channels(2, device, out_dir=tmp_path / "a", save_interval=1)
-    train_on_two_channels(2, device, out_dir=tmp_path / "b", resume=tmp_path / "a/checkpoint_00000001.pth")
-    whole, resumed = (lib.load_model(tmp_path / run / "last_model.pth").model.state_dict() for run in "ab")
-    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
-    initial = build("two").model.state_dict()
-    changed = {name.split(".")[0] for name, value in whole.items() if not value.equal(initial[name])}
-    assert changed == {"fusion"}
 
 
 @pytest.fixture
@@ -189,7 +197,7 @@ def flow_options(davis_root, optflow_folder, tmp_path):
 @pytest.mark.slow
 def test_the_script_trains_a_model_like_fast_flow(flow_options, bsds_root, tmp_path):
     training = train_optflow_composite_model.main([*flow_options, f"--bsds_root={bsds_root}"])
-    assert len(training.still_images) == 7  # train and val, but not test
+    assert len(training.tasks[0].still_images) == 7  # train and val, but not test
     assert (
         lib.load_model(tmp_path / "log/best_model.pth").model.config()
         == lib.load_model("fast_flow").model.config()

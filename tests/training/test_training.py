@@ -8,22 +8,21 @@ import pytest
 import torch
 from torch import nn
 
-from lib.datasets.base import SegmentedImage, count_held_out
+from lib.datasets.base import count_held_out
 from lib.files.weights import load_model, read_checkpoint
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.signals import Stop
 from lib.training import CountRange, Recipe, RunSettings, run_training
-from lib.training.gain import describe_gain, describe_power, measure_gain
+from lib.training.gain import RGB_ALONE, START, describe_gain, measure_gain
 from lib.training.narrowing import copy_strongest_channels
-from lib.training.optimizers import Muon, build_optimizers, orthogonalize, update_average
+from lib.training.optimizers import Muon, build_optimizers, learning_rate, orthogonalize, update_average
 from lib.training.run_folder import read_log
-from lib.training.state import learning_rate
 from model import CompositeSSNModel, SSNModel
-from scenes import make_scenes
+from scenes import make_scene, make_scenes
 
 
 class Rooms(torch.utils.data.Dataset):
-    """Grey boxes in front of grey walls, which differ in depth alone. `errors` are by number of read."""
+    """Gray disks in front of gray walls, which differ in depth alone. `errors` are by number of read."""
 
     def __init__(self, errors=None):
         self.errors = errors or {}
@@ -36,11 +35,7 @@ class Rooms(torch.utils.data.Dataset):
         self.n_read += 1
         if self.n_read in self.errors:
             raise self.errors[self.n_read]
-        labels = np.zeros((60, 80), dtype=np.int32)
-        labels[15:45, 10 + 10 * idx : 40 + 10 * idx] = 1
-        depth = np.where(labels == 1, 2, 5).astype(np.float32)
-        image_rgb = np.full((60, 80, 3), 128, dtype=np.uint8)
-        return SegmentedImage(f"room {idx}", image_rgb, [labels], extra=depth[..., None])
+        return make_scene("depth", (60, 80), idx)._replace(image_rgb=np.full((60, 80, 3), 128, np.uint8))
 
 
 def one_room(errors=None):
@@ -148,7 +143,7 @@ def test_muon_takes_steps_of_one_size():
 
 def test_muon_trains_hidden_convolutions_only():
     model = CompositeSSNModel.on_top_of(SSNModel(4, n_mid_channels=8), 3, n_extra_channels=1)
-    muon, adamw = build_optimizers("muon", model, 1e-3)
+    muon, adamw = build_optimizers(Recipe(), model)
     names = {id(weight): name for name, weight in model.named_parameters()}
     hidden = [names[id(weight)] for weight in muon.param_groups[0]["params"]]
     assert len(hidden) == 6
@@ -186,7 +181,7 @@ def test_strongest_channels():
 
 def test_a_composite_keeps_any_gain_but_fine_tuning_needs_a_significant_one(train, base_weights, tmp_path):
     training = train(is_trained=True, validation_sets=one_room())  # One image makes no gain significant.
-    assert training.gain.mean > 0
+    assert training.gains[START].mean > 0
     assert read_checkpoint(tmp_path / "log/best_model.pth")["step"] == 8
 
     start, scenes = load_model(base_weights), make_scenes("texture", 1)
@@ -207,25 +202,27 @@ def test_fine_tuning_that_fails_before_its_first_step_goes_on(train, tmp_path):
 def test_composite_is_compared_with_rgb_alone_and_the_training_free_mode(train, caplog):
     caplog.set_level("INFO")
     training = train()
-    assert np.shape(training.scores) == (1, training.gain.n_samples) == (1, len(Rooms()))
+    assert np.shape(training.scores) == (1, training.gains[RGB_ALONE].n_samples) == (1, len(Rooms()))
     over_rgb, over_training_free = caplog.messages[-2:]
     assert re.search(r"gained 0\.\d+ .*over RGB alone on 4 held-out images", over_rgb)
     assert "over the training-free mode on 4 held-out images" in over_training_free
-    assert training.gains["the training-free mode"].mean < training.gain.mean  # depth is all that differs
+    assert (
+        training.gains["the training-free mode"].mean < training.gains[RGB_ALONE].mean
+    )  # depth is all that differs
 
 
 def test_scores_of_other_samples_are_measured_again(train, tmp_path):
     """Earlier versions stored a score for each frame, where there is now one for each video."""
-    expected = train().gain
+    expected = train().gains[RGB_ALONE]
     last_model = tmp_path / "log/last_model.pth"
     torch.save({**read_checkpoint(last_model), "scores": [12 * [0.5]]}, last_model)
-    assert train(resume=last_model).gain == pytest.approx(expected)
+    assert train(resume=last_model).gains[RGB_ALONE] == pytest.approx(expected)
 
 
 def test_validation_sets_whose_names_start_alike(train):
     sets = {"rooms": Rooms(), "rooms_of_others": torch.utils.data.Subset(Rooms(), [1, 2])}
     training = train(validation_sets=sets, score="rooms_of_others_mean_iou")
-    assert np.shape(training.scores) == (1, training.gain.n_samples) == (1, 2)
+    assert np.shape(training.scores) == (1, training.gains[RGB_ALONE].n_samples) == (1, 2)
 
 
 @pytest.mark.parametrize("n_validations", [1, 4, 20])
@@ -258,4 +255,3 @@ def test_words_of_a_verdict():
     assert lines[1].startswith("not significant: +0.0900 ± 0.0500")
     assert lines[2].startswith("no gain: -0.0100")
     assert measure_gain([start, uncertain])._replace(needs_significance=False).is_better
-    assert "0.008" in describe_power(5)

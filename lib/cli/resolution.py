@@ -1,0 +1,131 @@
+"""Resolve the options of a training run from the defaults, a recipe, a checkpoint and the command line."""
+
+import argparse
+import logging
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import Any, NoReturn
+
+import lib
+from lib.cli.entry_point import Parser, option_name
+from lib.runtime.errors import InputError
+from lib.runtime.ranks import on_first_rank
+from lib.training.recipe import RunSettings, check_resumed
+
+logger = logging.getLogger(__name__)
+
+AUTO = "auto"  # value of --resume: find the last checkpoint
+FOLDER_RECIPE = "folder"  # used for --data_root if a script has it
+# Files and folders that may have moved when a run is resumed.
+MOVABLE = {"bsds_root", "data_root", "detector", "extra", "labels", "teacher", "val_data_root"}
+_DAVIS_FOLDERS = ("davis2017_root", "davis_optflow_folder")
+
+_MIN_LOG_LINES = 10  # A shortened recipe logs at least this often.
+
+# These options may change when a run is resumed. With a new --train_iter or --lr, the learning rate continues
+# on the curve of the new schedule. Whatever --hold_out says, the run keeps its validation images.
+_LOGGED_ON_RESUME = ("batchsize", "lr", "nworkers", "train_iter")
+_RUN_OPTIONS = {option_name(field.name) for field in fields(RunSettings)}
+_FREE_ON_RESUME = {
+    *(*_DAVIS_FOLDERS, "davis_split", "device", "eval_on_davis"),
+    *("resume", "train_iter", "batchsize", "lr", "hold_out"),
+    *_RUN_OPTIONS.difference(["eval_iou_ignore_background", "val_nspix"]),  # which change the score
+}
+
+Recipes = Mapping[str, Mapping[str, Any]]  # values of options, by the name of the recipe
+
+
+class TrainingOptions(argparse.Namespace):
+    """Resolved options, which cannot be changed. None stands for a value that the data or the model sets."""
+
+    __slots__ = ("checkpoint", "given")  # These are not options, so `vars` omits them.
+    checkpoint: Path | None  # that the run continues from
+    given: Mapping[str, Any]  # the options on the command line
+
+    def __init__(self, values: Mapping[str, Any], checkpoint: Path | None, given: Mapping[str, Any]) -> None:
+        for name, value in {**values, "checkpoint": checkpoint, "given": given}.items():
+            super().__setattr__(name, value)
+
+    def __setattr__(self, name: str, value: Any) -> NoReturn:
+        raise AttributeError(f"cannot set {name}; only `resolve_options` sets the options of a run")
+
+    def warn_unused(self, names: Iterable[str], reason: str) -> None:
+        """Warn if the command line of a new run sets any of these options. Earlier commands may do so."""
+        unused = [f"--{name}" for name in names if self.given.get(name)]
+        if unused and not self.checkpoint:
+            verb = "are" if unused[1:] else "is"
+            logger.warning("%s %s not used, because %s", ", ".join(unused), verb, reason)
+
+
+def resolve_options(parser: Parser, argv: Sequence[str] | None, recipes: Recipes) -> TrainingOptions:
+    """Return the options of a run: the command line, over its checkpoint or its recipe, over the defaults.
+
+    A resumed run continues in the folder of its checkpoint, even if that folder was moved. An option that
+    contradicts the checkpoint raises an InputError.
+    """
+    defaults = vars(parser.parse_args([]))
+    parser.parse_args(argv)  # This reports unknown options.
+    parsed, _ = parser.parse_known_args(argv, argparse.Namespace(**dict.fromkeys(defaults)))
+    given = {name: value for name, value in vars(parsed).items() if value is not None and name in defaults}
+    resume = given.get("resume")
+    if resume == AUTO:
+        resume = on_first_rank(lambda: lib.find_resumable((defaults | given)["out_dir"])) or AUTO
+    checkpoint = None if resume in (None, AUTO) else Path(resume)
+
+    if checkpoint:  # The stored options apply, because the recipe may have changed since.
+        preset = _read_stored_options(parser, checkpoint, given)
+    else:
+        recipe = recipes.get(given.get("recipe", FOLDER_RECIPE if "data_root" in given else ""), {})
+        preset = _scale_recipe(recipe, given.get("train_iter"), defaults["log_interval"])
+    values = defaults | preset | given | {"resume": resume}
+    # Distillation alone would overwrite initial weights, and a composite has no teacher.
+    if "teacher" not in values or values["init_weights"]:
+        values["distill_steps"] = preset["distill_steps"] if checkpoint else 0
+
+    if checkpoint:
+        check_resumed(
+            {name: values[name] for name in values if name not in _FREE_ON_RESUME}, preset, checkpoint
+        )
+        for name in _LOGGED_ON_RESUME:
+            if values[name] != preset[name]:
+                logger.info("--%s changes from %s to %s", name, preset[name], values[name])
+    for name in ("fine_factor", "merge_pos_scale"):
+        if values["choose_settings"] and name in given:
+            raise InputError(
+                f"--{name} is tuned by --choose_settings; omit it, or give --choose_settings False"
+            )
+    changed = [
+        f"{name}={values[name]}" for name in sorted(values) if values[name] not in (None, defaults[name])
+    ]
+    logger.info("options: %s", " ".join(changed))
+    return TrainingOptions(values, checkpoint, given)
+
+
+def _scale_recipe(recipe: Mapping[str, Any], n_steps: int | None, log_interval: int) -> dict[str, Any]:
+    """Scale the phases of a recipe to a number of steps, so that a shorter run is the same experiment."""
+    scaled = dict(recipe)
+    if recipe.get("train_iter"):
+        n_steps = n_steps or recipe["train_iter"]
+        n_distilled = math.ceil(n_steps / recipe["train_iter"] * recipe.get("distill_steps", 0))
+        scaled["distill_steps"] = min(n_distilled, n_steps - 1)
+        scaled["log_interval"] = min(
+            recipe.get("log_interval", log_interval), math.ceil(n_steps / _MIN_LOG_LINES)
+        )
+    return scaled
+
+
+def _read_stored_options(parser: Parser, path: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of the run in a checkpoint, except for paths that are given again."""
+    stored = lib.read_run(path).get("options")
+    if stored is None:
+        raise InputError(
+            f"{path} contains no training state; resume from a last_model.pth", parameter="resume"
+        )
+    if unknown := sorted(stored.keys() - vars(parser.parse_args([]))):
+        advice = f"it has --{unknown[0]}; choose another `out_dir`"
+        raise InputError(f"{path} comes from another script or version: {advice}", parameter="resume")
+    moved = {name: given[name] for name in (*MOVABLE, *_DAVIS_FOLDERS) if name in stored and name in given}
+    parser.set_defaults(**stored | moved | {"out_dir": path.parent})
+    return vars(parser.parse_args([]))  # The parser converts stored strings as it does on the command line.

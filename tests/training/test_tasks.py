@@ -1,0 +1,116 @@
+"""Every task computes the losses that it always has, resumes exactly, and reaches a loader process."""
+
+import multiprocessing
+import traceback
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, StackDataset, Subset
+
+import lib
+import train_base_model
+from lib.cli import REPO_ROOT
+from lib.training import CountRange, Recipe, run_training
+from lib.training.run_folder import read_log
+from scenes import make_scenes, write_scenes
+
+SMALL = {"batch_size": 2, "crop_size": 64, "n_spixels": CountRange(4, 9), "precision": "fp32"}
+
+
+def load_start(name):
+    """Return the initial model, the images, the fields of the recipe and the teacher of a kind of run."""
+    torch.manual_seed(0)
+    fast, scenes = lib.load_model("fast"), make_scenes("rgb", 2, (64, 80))
+    if name == "fusion":
+        return lib.build_channel_composite(fast, 2), make_scenes("two", 2, (64, 80)), {}, None
+    if name == "distillation":
+        return fast, scenes, {"distill_steps": 2}, lib.load_model("small").model
+    if name == "detector":
+        fast.model.requires_grad_(False)
+        return fast, scenes, {"contour_crops": 1}, None
+    return fast, scenes, {}, None
+
+
+def train(name, folder, device, n_steps, **options):
+    start, scenes, fields, teacher = load_start(name)
+    options |= {"train_set": scenes, "validation_sets": {}, "score": "", "device": device, "teacher": teacher}
+    recipe = Recipe(n_steps=n_steps, **SMALL, **fields)
+    run_training(start.model, start.scales, recipe, out_dir=folder, n_workers=0, log_interval=1, **options)
+
+
+# The losses of the first step. Update them if you change a loss, a crop or a network on purpose.
+FIRST_LOSSES = {
+    "slic": {"reconstruction": 0.01947, "position": 0.001148},
+    "distillation": {"distillation": 0.2302},
+    "detector": {"contours": 0.1175},
+    "fusion": {"affinity": 0.6314, "boundaries": 0.7368},
+}
+
+
+@pytest.mark.parametrize("name", FIRST_LOSSES)
+def test_first_losses_of_a_seeded_run(name, tmp_path):
+    train(name, tmp_path, torch.device("cpu"), 1)
+    first, *_ = read_log(tmp_path / "log.jsonl")
+    expected = FIRST_LOSSES[name]
+    assert {term: first[term] for term in expected} == pytest.approx(expected, rel=0.01)
+    assert first["loss"] == pytest.approx(sum(expected.values()), rel=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "network", "device"),
+    [
+        ("slic", "feature_extract", "cpu"),
+        ("distillation", "feature_extract", "cpu"),  # The run is resumed before its second stage.
+        ("detector", "contours", "cpu"),
+        ("fusion", "fusion", "gpu"),
+    ],
+    indirect=["device"],
+)
+def test_only_one_network_learns_and_a_run_resumes_exactly(name, network, device, tmp_path):
+    n_steps = 3 if name == "distillation" else 2
+    train(name, tmp_path / "a", device, n_steps, save_interval=1)
+    train(name, tmp_path / "b", device, n_steps, resume=tmp_path / "a/checkpoint_00000001.pth")
+    whole, resumed = (lib.read_checkpoint(tmp_path / run / "last_model.pth")["last_weights"] for run in "ab")
+    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+    initial = load_start(name)[0].model.state_dict()
+    assert {key.split(".")[0] for key, value in whole.items() if not value.equal(initial[key])} == {network}
+
+
+def test_four_files_lead_from_the_script_to_the_loss(tmp_path, monkeypatch):
+    data = write_scenes(tmp_path / "data", make_scenes("rgb", 2))
+    argv = f"--data_root {data} --recipe adapt --train_iter 1 --batchsize 2 --out_dir {tmp_path / 'log'}"
+
+    def note_stack(*arguments, **options):
+        files.update(Path(frame.filename) for frame in traceback.extract_stack())
+        return cross_entropy(*arguments, **options)
+
+    files, cross_entropy = set(), torch.nn.functional.binary_cross_entropy_with_logits
+    monkeypatch.setattr(torch.nn.functional, "binary_cross_entropy_with_logits", note_stack)
+    train_base_model.main(argv.split())
+    own = {file for file in files if file.is_relative_to(REPO_ROOT / "lib") or file.parent == REPO_ROOT}
+    assert 0 < len(own) <= 4
+
+
+@pytest.mark.integration
+def test_the_crops_of_every_task_reach_a_worker_that_is_not_forked():
+    """Python 3.14 uses forkserver, which passes fewer than 256 file descriptors, one for each tensor."""
+    # Both methods pickle the crops, and only forkserver has that limit.
+    method = "forkserver" if "forkserver" in multiprocessing.get_all_start_methods() else "spawn"
+    fast, teacher, streams = lib.load_model("fast"), lib.load_model("small").model, []
+    small = {"crop_size": 32, "n_spixels": CountRange(4, 4)}
+    runs = [
+        (fast, make_scenes("rgb", 270, (32, 40)), Recipe(distill_steps=2000, contour_crops=1, **small)),
+        (lib.load_model("fast_flow"), make_scenes("flow", 1), Recipe(**small)),
+        (lib.load_model("flow"), make_scenes("flow", 1), Recipe(**small)),
+        (lib.build_channel_composite(fast, 1), make_scenes("depth", 1), Recipe(**small)),
+    ]
+    for (model, scales, *_), scenes, recipe in runs:
+        for task in lib.infer_tasks(model, recipe):
+            streams.append(task(model, scales, recipe, None, teacher).crops(scenes))
+    # Only the picklable classes of PyTorch and of `lib` can be imported by the worker.
+    dataset = StackDataset(*(Subset(stream, [3]) for stream in streams))
+    (samples,) = DataLoader(dataset, None, num_workers=1, multiprocessing_context=method)
+    for stream, sample in zip(streams, samples, strict=True):
+        torch.testing.assert_close(sample, stream[3], rtol=1e-2, atol=1e-2)
