@@ -28,9 +28,9 @@ _OVERLAYS = [("Boundaries", "boundaries"), ("Mean colors", "mean_colors"), ("Lab
 _TITLE = """## Superpixels and interactive segmentation
 Click an object to select it. Positive clicks add areas, and negative clicks remove them. \
 Zoom in on small objects. A focus click gives an object more superpixels."""
-_TRAINING = """To fine-tune a model, save images with their masks, labelme or COCO files in a folder `data`:
+_TRAINING = """To adapt the model, save images with their masks, labelme or COCO files in a folder `data`:
 
-`python train_base_model.py --data_root data --recipe finetune --out_dir log_data`"""
+`python train_base_model.py --data_root data --recipe adapt --out_dir log_data`"""
 
 
 class Widgets:

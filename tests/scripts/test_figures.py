@@ -5,7 +5,7 @@ import pytest
 
 from benchmarks.benchmark_methods import format_table
 from demo import make_clip
-from docs import make_pictures
+from docs import make_diagram, make_pictures
 from lib.files.images import read_image
 from lib.files.videos import open_video
 
@@ -50,3 +50,10 @@ def test_plot_shows_the_table_of_the_benchmark(tmp_path, monkeypatch):
     points = {"fast (ours)": (0.1, 0.96), "SLIC": (0.3, 0.93), "SEEDS (150 superpixels)": (0.04, 0.92)}
     assert {text.get_text(): text.xy for text in axes.texts} == points
     assert [text.get_weight() for text in axes.texts] == ["bold", "normal", "normal"]
+
+
+def test_the_diagram_shows_every_intermediate_result():
+    panels = make_diagram.compute_panels()
+    (axes,) = make_diagram.draw_diagram(panels).axes
+    assert len(axes.images) == 6
+    assert min(panel.std() for panel in panels.values()) > 20
