@@ -57,7 +57,6 @@ from lib.metrics.definitions import (
     score_label_maps,
 )
 from lib.outputs.label_sheet import draw_labels
-from lib.runtime.defaults import BASE
 from lib.runtime.errors import LOST_WORKER, RunError
 from lib.runtime.notices import hides_progress
 from lib.runtime.ranks import gather, is_first_rank, n_ranks, on_first_rank
@@ -203,8 +202,7 @@ def _printed_table(means: Sequence[Row], shown: Sequence[Metric], *, with_images
     """Return the table of a dataset, which shows the position scale only if a method has several."""
     has_one_scale = len(group(means, ("method", "requested"))) == len(means)
     hidden = {"pos_scale": None} if has_one_scale else {}
-    base_first = sorted(means, key=lambda run: run["method"] != BASE)
-    rows = side_by_side([{**run, **hidden} for run in base_first], {})
+    rows = side_by_side([{**run, **hidden} for run in means], {})
     return markdown_table(rows, shown, with_images=with_images)
 
 

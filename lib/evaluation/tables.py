@@ -19,6 +19,7 @@ from scipy.integrate import trapezoid
 
 from lib.files.atomic import atomic_path
 from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, SPIXEL_METRICS, Metric
+from lib.runtime.defaults import BASE
 
 Row = dict[str, Any]
 
@@ -161,8 +162,9 @@ def _average_curve(name: str, points: Sequence[Row], low: float, high: float) ->
 
 
 def side_by_side(runs: Sequence[Row], weights: Mapping[str, str]) -> list[Row]:
-    """Sort runs by their requested number, and add the checkpoint of each method from `weights`."""
+    """Sort runs by their requested number, with the base model first, and add the `weights` of each."""
     named = [{**run, "weights": weights.get(run["method"])} for run in runs]
+    named.sort(key=lambda run: run["method"].removesuffix("_tracked") != BASE)
     return sorted(named, key=lambda run: run["requested"] or 0)  # Labels from files have no such number.
 
 

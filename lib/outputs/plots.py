@@ -1,10 +1,4 @@
-"""Plots of curves and sheets of images, for training and evaluation.
-
-from lib.outputs.plots import plot_curves, save_figure
-
-figure = plot_curves({"Mean IoU": {"val": (steps, values)}}, x_label="step")
-save_figure(figure, Path("curves.png"))
-"""
+"""Plots of curves and sheets of images, for training and evaluation."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -47,8 +47,10 @@ class Contrast(NamedTuple):
 FULL_CONTRAST = Contrast(0, 255, 0)  # leaves an image as it is
 
 
-def measure_contrast(image_rgb: np.ndarray) -> Contrast:
-    """Measure an image (H, W, 3), uint8 or floats in [0, 1]. Masked pixels of a masked array do not count."""
+def measure_contrast(image_rgb: np.ndarray, mask: np.ndarray | None = None) -> Contrast:
+    """Measure an image (H, W, 3), uint8 or floats in [0, 1]. With a mask, only the pixels inside it count."""
+    if mask is not None:
+        image_rgb = np.ma.array(image_rgb, mask=np.broadcast_to(~mask[..., None], image_rgb.shape))
     step = math.ceil(math.sqrt(image_rgb[..., 0].size / _N_SAMPLES)) | 1  # An even step may hit a pattern.
     scale = np.float32(1 if image_rgb.dtype == np.uint8 else 255)
     pixels, right = (scale * image_rgb[::step, first::step] for first in (0, 1))

@@ -50,6 +50,12 @@ def test_faint_images_are_segmented_like_the_original(segmenter, kind):
     assert color_error(segmenter(FAINT[kind], 60).labels) < 1.1 * color_error(segmenter(IMAGE, 60).labels)
 
 
+def test_pixels_outside_the_mask_do_not_count(segmenter):
+    framed = np.pad(DARK, ((0, 0), (0, 40), (0, 0)), constant_values=255)
+    labels = segmenter(framed, 60, mask=framed[..., 0] < 255).labels[:, :-40]
+    assert color_error(labels) < 1.2 * color_error(segmenter(IMAGE, 60).labels)
+
+
 def test_a_value_range_overrides_the_stretching(segmenter):
     plain = color_error(segmenter(IMAGE, 60).labels)
     assert color_error(segmenter(DARK, 60, value_range=(0, 255)).labels) > 1.2 * plain

@@ -110,6 +110,11 @@ def test_composite_beside_its_base(
     (rows,) = eval_optflow_composite_model.main([*argv, *written]).values()
     assert (tmp_path / "o/pictures/davis_both_extremes_composite.png").exists()
     assert {row["method"]: row["images"] for row in rows} == {"training_free": 2, "base": 2, "composite": 2}
+    assert re.findall(r"^\| (\w+) +\| +24 ", caplog.text, re.MULTILINE) == [
+        "base",
+        "training_free",
+        "composite",
+    ]
     assert re.findall(r"both.txt, (\w+): ASA", caplog.text)[-2:] == ["base", "composite"]
     assert f"composite: weights of {composite_weights}" in caplog.text
     error = fails_with(eval_optflow_composite_model.main, [*argv, "--eval_on_davis=False"], capsys)
