@@ -14,8 +14,8 @@ import numpy as np
 from matplotlib import colormaps
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
-from PIL import Image, ImageOps
-from skimage.data import astronaut, chelsea, coffee, rocket, stereo_motorcycle
+from PIL import Image
+from skimage.data import astronaut, coffee, rocket, stereo_motorcycle
 from skimage.transform import resize
 
 import inference_base_model
@@ -221,21 +221,6 @@ def read_table(page: str, heading: str) -> list[dict[str, str]]:
     return [dict(zip(header, row, strict=True)) for row in rows]
 
 
-def make_superpixels() -> None:
-    """Make `superpixels.jpg`: images segmented by SLIC (top) and by the default model (bottom)."""
-    segmenter = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS)
-    columns = []
-    for read, n_spixels in ((rocket, 150), (astronaut, 200), (chelsea, 100)):  # all in the public domain
-        image_rgb = np.asarray(ImageOps.fit(Image.fromarray(read()), (420, 300), centering=(0.5, 0)))
-        maps = {"SLIC": _slic(image_rgb, n_spixels), "ours": segmenter(image_rgb, n_spixels).labels}
-        panels = [
-            draw_names(draw_boundaries(image_rgb, labels), [f"{name}, {n_spixels} superpixels"])
-            for name, labels in maps.items()
-        ]
-        columns.append(_joined(panels, axis=0))
-    _save(_joined(columns, axis=1), "superpixels.jpg")
-
-
 def make_clicks() -> None:
     """Make `clicks.jpg`: objects selected with one to three clicks, which are shown as dots."""
     segmenter, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), []
@@ -346,7 +331,6 @@ if __name__ == "__main__":
     make_comparisons()
     make_fusion()
     make_video()
-    make_superpixels()
     make_clicks()
     make_known_objects()
     make_compactness()

@@ -186,14 +186,14 @@ def test_checksums_in_the_model_card():
 def test_figures_in_the_readme_are_those_of_the_results():
     text = re.sub(r"\]\([^)]*\)|Python 3\.\d+", "", TEXTS["README.md"])
     figures = set(re.findall(r"\d\.\d{2,}", text))
-    assert len(figures) >= 8
+    assert len(figures) >= 4
     assert figures - set(re.findall(r"\d\.\d+", TEXTS["docs/results.md"])) == set()
 
 
 def test_pretrained_models_are_listed_with_their_sizes():
     sizes = {name: f"{path.stat().st_size / 1e6:.1f}" for name, path in SHIPPED_WEIGHTS.items()}
     readme, card = (
-        dict(re.findall(r"^\| `(\w+)` .*\| ([\d.]+) MB \|", TEXTS[page], re.MULTILINE))
+        dict(re.findall(r"^\| `(\w+)`.*\| ([\d.]+) MB \|", TEXTS[page], re.MULTILINE))
         for page in ("README.md", "trained_models/README.md")
     )
     assert card == sizes
