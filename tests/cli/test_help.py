@@ -113,15 +113,9 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     write_video(pytest.importorskip("av"), Path("clip.mp4"), [image_rgb] * 2, shape=(60, 92))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("_example_files", "short_search")
-@pytest.mark.parametrize(
-    "script",
-    [  # The export examples trace every model, and tests/scripts covers the same formats.
-        pytest.param(script, marks=pytest.mark.integration) if script == "export_model" else script
-        for script in SCRIPTS
-    ],
-)
+@pytest.mark.parametrize("script", SCRIPTS)
 def test_examples_run(script, monkeypatch):
     module = importlib.import_module(script)
     if script == "benchmarks.benchmark_gpu":

@@ -184,6 +184,7 @@ def test_two_sequences_with_timestamps_need_a_choice():
     assert list(pair_images(frames, "other/depth_{name}.png").values()) == depths
 
 
+@pytest.mark.integration
 def test_10000_timestamps_are_paired_in_seconds():
     kept = [idx for idx in range(10_000) if idx % 1000 != 500]
     touch(named("rgb/{}", seconds(range(10_000))))

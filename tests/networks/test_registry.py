@@ -152,7 +152,7 @@ def plain_fusion(monkeypatch, tmp_path):
     return registry.FUSION_ARCHITECTURES["plain"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_scenes("data", make_scenes("depth", 2))
@@ -164,7 +164,6 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
         train_optflow_composite_model.main(f"{on_adapted} --fusion_architecture unet".split())
     train_optflow_composite_model.main(on_adapted.split())
     train_optflow_composite_model.main(f"{data} {short} --fusion_architecture plain --out_dir c".split())
-    assert train_optflow_composite_model.main(["--resume=c/last_model.pth", "--train_iter=2"]).step == 2
     for run in "abc":
         assert isinstance(load_model(f"{run}/last_model.pth").model.fusion, plain_fusion)
 

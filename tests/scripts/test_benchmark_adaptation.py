@@ -7,6 +7,8 @@ import pytest
 from benchmarks import benchmark_adaptation
 from scenes import make_scenes, write_scenes
 
+pytestmark = pytest.mark.integration
+
 
 def test_methods_and_clicks(tmp_path, capsys):
     pytest.importorskip("cv2")

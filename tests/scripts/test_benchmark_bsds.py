@@ -6,6 +6,8 @@ import pytest
 from benchmarks import benchmark_ablation, benchmark_curves
 from lib.evaluation.methods import GRID, Baseline
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def _grid_as_seeds(monkeypatch):

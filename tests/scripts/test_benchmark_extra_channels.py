@@ -9,6 +9,8 @@ from helpers import make_quadrants
 from lib.files.weights import shipped_weights
 from lib.segmenter import Segmenter
 
+pytestmark = pytest.mark.integration
+
 
 def test_depth_finds_an_object_that_color_does_not_show(tmp_path, capsys):
     for radius in (11, 14):

@@ -13,6 +13,8 @@ from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.evaluation.methods import Baseline, Setting
 
+pytestmark = pytest.mark.integration
+
 
 def read_rows(printed):
     header, _, *rows = (line[2:-2].split(" | ") for line in printed.splitlines() if line.startswith("|"))

@@ -7,6 +7,8 @@ import pytest
 from benchmarks import benchmark_video
 from helpers import translated_frames, write_frames
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.slow
 def test_variants_are_compared_with_rgb(tmp_path, capsys):

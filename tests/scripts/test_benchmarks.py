@@ -10,6 +10,8 @@ from PIL import Image
 from benchmarks import benchmark_clicks, benchmark_gpu
 from lib.cli import REPO_ROOT
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.integration
 def test_benchmark_of_one_device(bsds_root, capsys, monkeypatch):

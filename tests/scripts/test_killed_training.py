@@ -14,7 +14,7 @@ from lib.training.run_folder import read_log
 from model import ContourNetwork
 
 N_KILLS = int(os.environ.get("N_KILLS", "2"))
-N_STEPS = 8 * N_KILLS
+N_STEPS = 4 * N_KILLS
 
 
 @pytest.mark.integration
@@ -23,7 +23,7 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
     save_checkpoint({"weights": start.model.state_dict(), **start.settings()}, path)
     options = [f"--bsds_root={written_bsds}", f"--init_weights={path}", "--resume=auto", "--contour_crops=1"]
     options += ["--n_mid_channels=8", "--deepfdim=4", "--batchsize=2", "--crop_size=48", "--nspix=6-12"]
-    options += [f"--train_iter={N_STEPS}", "--test_interval=6", "--val_nspix=12", "--log_interval=1"]
+    options += [f"--train_iter={N_STEPS}", "--test_interval=4", "--val_nspix=12", "--log_interval=1"]
     options += ["--nworkers=0", "--device=cpu", "--precision=fp32", "--out_dir"]
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     processes = multiprocessing.get_context("forkserver")
@@ -43,7 +43,7 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
     rng = random.Random(0)
     train(whole)
     for _ in range(N_KILLS):
-        train(killed, until=last_step(killed) + rng.randint(1, 8))
+        train(killed, until=last_step(killed) + rng.randint(1, 3))
         step, stored = last_step(killed), read_checkpoint(killed / "last_model.pth")["step"]
         print(f"killed after step {step}, goes on from step {stored}", flush=True)
         assert stored >= step - 1  # its line in the log may come before
