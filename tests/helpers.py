@@ -14,7 +14,9 @@ from scipy.ndimage import gaussian_filter
 
 from lib import cli
 from lib.files.geotiff import import_rasterio
+from lib.files.images import accept_image
 from lib.files.videos import list_in_order
+from lib.preprocessing.scaling import show_image
 
 # (shape of an image, number of superpixels), with edge cases of the grid.
 SHAPES_AND_COUNTS = [
@@ -41,6 +43,11 @@ def make_quadrants(height=60, width=92, *, seed=0):
     noise = np.random.default_rng(seed).integers(-10, 11, (height, width, 3))
     image_rgb = np.clip(QUADRANT_COLORS[labels].astype(int) + noise, 0, 255).astype(np.uint8)
     return image_rgb, labels
+
+
+def to_rgb_array(image, value_range=None):
+    """Return an image in memory as the results of a segmenter show it."""
+    return show_image(accept_image(image, value_range), value_range)
 
 
 def agreement(labels, expected):

@@ -112,15 +112,15 @@ class _Shared:
 
     # Images, labels and videos
     value_range = option(
-        "map these values to black and white, instead of stretching the contrast of dark images; required "
-        "for floats; default for integers: the range of the bit depth that their values need",
+        "map these stored values to black and white; default: the range of the bit depth, which is narrowed "
+        "to the values of each image if its contrast is low",
         type=float,
         nargs=2,
         metavar=("LOW", "HIGH"),
     )
     bands = option(
-        "read these bands, counted from 1, as red, green and blue (such as 4 3 2), or one band as "
-        "grayscale; required for images with more than three bands",
+        "read these bands, counted from 1, as red, green and blue (such as 4 3 2), as magenta and green, or "
+        "as grayscale; required for images with two or more than three bands",
         type=positive_int,
         nargs="+",
         metavar="BAND",
@@ -413,7 +413,7 @@ def open_segmenter(
 ) -> lib.Segmenter:
     """Return the segmenter of a loaded model with the options of its superpixels; see `choose_scales`."""
     device = lib.resolve_device(args.device)
-    segmenter = lib.Segmenter(
+    return lib.Segmenter(
         loaded.model,
         choose_scales(loaded.scales, args, scale_names),
         device=device,
@@ -427,8 +427,6 @@ def open_segmenter(
         extra_weight=getattr(args, "extra_weight", None),
         extra_missing=getattr(args, "extra_missing", None),
     )
-    segmenter.stretches_contrast = args.value_range is None
-    return segmenter
 
 
 def choose_scales(

@@ -20,6 +20,8 @@ from torch.utils.data import Dataset
 from lib.datasets.channels import ChannelFiles
 from lib.files.images import read_image_shape
 from lib.optflow import FlowOfFrame
+from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.scaling import scale_image
 from lib.runtime.defaults import HOLD_OUT_EVERY, VOID
 from lib.runtime.errors import InputError
 
@@ -46,6 +48,7 @@ class SegmentedImage(NamedTuple):
     # The first n_vector_channels of `extra` are pairs (dy, dx) in pixels of this image, such as flow. Crops
     # flip and scale them with the image.
     n_vector_channels: int = 0
+    is_scaled: bool = False  # True if `image_rgb` is already the result of `scale_image`; see `check_image`
 
 
 class FileDataset(Dataset[SegmentedImage]):
@@ -53,7 +56,6 @@ class FileDataset(Dataset[SegmentedImage]):
 
     n_name_parts = 1  # This many trailing parts of a path identify a file within the dataset.
     benchmark = ""  # The name of a public dataset whose folders identify its splits or videos.
-    has_value_range = False  # True if the user has set black and white, so the contrast is not stretched.
     image_files: list[Path]
     label_files: list[list[Path]]  # The annotation files of each image.
     # This holds the extra channels of each image, and is empty for an RGB dataset.
@@ -226,7 +228,10 @@ def fingerprint(dataset: Any) -> str:
 
 
 def check_image(image: SegmentedImage) -> SegmentedImage:
-    """Check an image; return it with int32 annotations, float32 extra channels and a name in UTF-8."""
+    """Check an image, and return it as the input of a model, with its values scaled as in inference.
+
+    The result has int32 annotations, float32 extra channels and a name in UTF-8.
+    """
     name, pixels, extra = printable_name(image.name), image.image_rgb, image.extra
     if pixels.dtype != np.uint8 or pixels.shape[2:] != (3,):
         raise InputError(f"{name}: expected an image (H, W, 3) uint8, got {pixels.dtype} of {pixels.shape}")
@@ -245,7 +250,9 @@ def check_image(image: SegmentedImage) -> SegmentedImage:
         if np.isinf(extra).any():  # NaN is allowed, because it marks a missing measurement.
             raise InputError(f"{name}: the extra channels contain infinite values; replace them with NaN")
     annotations = [labels.astype(np.int32, copy=False) for labels in image.annotations]
-    return image._replace(name=name, annotations=annotations, extra=extra)
+    if not image.is_scaled:
+        pixels = scale_image(RawImage(pixels, white=255, name=name))
+    return image._replace(name=name, image_rgb=pixels, annotations=annotations, extra=extra, is_scaled=True)
 
 
 def printable_name(name: str) -> str:

@@ -12,8 +12,6 @@ from os.path import dirname
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from lib.datasets.annotation_files import DRAWN_SUFFIXES, VectorFile, read_annotations
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import find_ground_truth
@@ -42,6 +40,7 @@ from lib.files.places import (
 )
 from lib.files.stacks import is_video
 from lib.files.values import split_array_name
+from lib.preprocessing.scaling import fill_invalid, scale_image
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, missing_path
 
@@ -79,7 +78,7 @@ class FolderDataset(FileDataset):
     ) -> None:
         reader.check()
         self.root, self.reader = root, reader
-        self.ignore_label, self.has_value_range = ignore_label, reader.value_range is not None
+        self.ignore_label = ignore_label
         folder = Path(root)
         if not folder.exists():
             raise missing_path(folder, "folder or zip file")
@@ -131,14 +130,13 @@ class FolderDataset(FileDataset):
         return self.names[image_file]
 
     def read(self, image_file: Path, label_files: list[Path]) -> SegmentedImage:
-        pixels = self.reader.read_masked(image_file)
-        annotations = read_labels(
-            self.labels[image_file], pixels.shape[:2], image_file, ignored=self.ignore_label
-        )
-        image = check_image(SegmentedImage(self.names[image_file], np.ma.getdata(pixels), annotations))
-        if np.ma.is_masked(pixels):
+        raw = self.reader.read(image_file)
+        image_rgb = fill_invalid(scale_image(raw, value_range=self.reader.value_range), raw.has_data)
+        annotations = read_labels(self.labels[image_file], raw.shape, image_file, ignored=self.ignore_label)
+        image = check_image(SegmentedImage(self.names[image_file], image_rgb, annotations, is_scaled=True))
+        if raw.has_data is not None:
             for labels in image.annotations:
-                labels[np.ma.getmaskarray(pixels).any(axis=2)] = VOID
+                labels[~raw.has_data] = VOID
         return image
 
 

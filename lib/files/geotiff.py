@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from lib.files.marks import mark_of
-from lib.files.reading import Bands, StoredImage, check_bands, must_choose, named_errors, turn
+from lib.files.reading import Bands, StoredImage, check_bands, must_choose, named_errors, to_channels, turn
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import log_once
 
@@ -266,13 +266,18 @@ def _read_picture(file: "DatasetReader", bands: Bands | None) -> StoredImage:
     """Read grey or colours as `read_geotiff` does, and their opacity."""
     check_bands(bands, file.count)
     data, colors, opacity = _roles(file)
-    chosen = bands or colors or data
+    chosen = to_channels(bands) if bands else colors or data
     if len(chosen) not in (1, 3):
         raise must_choose(file.count)
     values, is_empty = _read(file, chosen)
     is_masked = is_empty.all(axis=2, keepdims=True) | ~np.isfinite(values).all(axis=2, keepdims=True)
-    if file.nodata is not None and file.nodata < 0:  # no colour, so it must not count beside other bands
-        values[is_empty & ~is_masked] = 0
+    # Where only some bands hold nodata, that value must not widen their range, unless it is a pure color.
+    if values.dtype != np.uint8 and (file.nodata != 0 or (bands and list(chosen) != colors)):
+        for band, is_missing in zip(np.moveaxis(values, 2, 0), np.moveaxis(is_empty, 2, 0), strict=True):
+            is_gap = is_missing & ~is_masked[..., 0]
+            if is_gap.any():
+                known = band[~is_missing]
+                band[is_gap] = band[is_gap].clip(known.min(), known.max()) if known.size else 0
     if bands is None and file.colorinterp[0].name == "palette":
         palette = np.zeros((2**16, 3), dtype=np.uint8)
         for index, color in file.colormap(1).items():
@@ -281,7 +286,8 @@ def _read_picture(file: "DatasetReader", bands: Bands | None) -> StoredImage:
     elif bands is None and opacity:
         values = np.concatenate([values, file.read(opacity)[..., None]], axis=2)
     pixels = np.ma.MaskedArray(values, np.broadcast_to(is_masked, values.shape))
-    return StoredImage(pixels, has_opacity=bands is None and opacity is not None)
+    has_opacity = bands is None and opacity is not None
+    return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors)
 
 
 def _read(file: "DatasetReader", bands: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:

@@ -1,8 +1,7 @@
-"""Read images and masks in any common format, and convert images in memory to RGB."""
+"""Read images and masks in any common format, and accept images in memory."""
 
 import logging
-import math
-from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,24 +10,15 @@ from PIL import ExifTags, Image
 
 from lib.files import pillow, tiff
 from lib.files.geotiff import IN_QGIS, Georeference, check_same_place, read_georeference
-from lib.files.reading import (
-    Bands,
-    StoredImage,
-    check_bands,
-    choose_white,
-    is_tiff,
-    named_errors,
-    opacity_of,
-    top_of,
-    turn,
-)
-from lib.preprocessing.image import Array, to_channels_last
+from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
+from lib.preprocessing.contrast import measure_contrast
+from lib.preprocessing.image import Array, own_copy, to_channels_last
+from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.scaling import ValueRange, check_value_range, show_image
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
-
-ValueRange = tuple[float, float]  # values that become black and white
 
 # Formats that Pillow reads without other programs.
 _FORMATS = (
@@ -36,8 +26,7 @@ _FORMATS = (
     *("PSD", "QOI", "SGI", "SUN", "TGA", "TIFF", "WEBP", "XBM", "XPM"),
 )
 
-# Converted at once; floats of all pixels would take 50 bytes a pixel.
-_N_ROWS = 64
+_FLOAT_TOLERANCE = 1e-5  # Filters exceed [0, 1] by rounding.
 
 
 class ImageReader(NamedTuple):
@@ -48,19 +37,13 @@ class ImageReader(NamedTuple):
 
     def check(self) -> None:
         """Raise `InputError` if a setting cannot be used for any image."""
-        low, high = self.value_range or (0, 1)
-        if not -math.inf < low < high < math.inf:
-            text = f"{low:g} {high:g}: expected two finite numbers, the lower one first"
-            raise InputError(text, parameter="value_range")
+        check_value_range(self.value_range)
         check_bands(self.bands)
 
-    def read(self, path: Path) -> np.ndarray:
-        return read_image(path, value_range=self.value_range, bands=self.bands)
-
-    def read_masked(self, path: Path) -> np.ndarray:
-        """Read an image as `read`, but mask pixels that are NaN, or without data in a TIFF file."""
+    def read(self, path: Path) -> RawImage:
+        """Read the stored values of the selected bands. `value_range` is for `scale_image`."""
         with named_errors(path, "image"):
-            return _to_rgb(_read_picture(path, self.bands), self.value_range, name=str(path))
+            return to_raw_image(_read_picture(path, self.bands), str(path), bands=self.bands)
 
     def described(self) -> dict[str, str]:
         """Return the settings as text by name, to compare runs."""
@@ -76,39 +59,21 @@ def read_image(
 ) -> np.ndarray:
     """Read an image as RGB, (H, W, 3) uint8, upright, and on white where it is transparent.
 
-    `value_range` are the values that become black and white; floats need it. By default, they are those of
-    the header, or 0 and the largest number of the fewest bits, of 8, 10, 12, 14 and 16, that hold the image;
-    see `choose_white`. The frames of a video must share them: see `find_value_range`.
+    An 8-bit image keeps its values, and any other is scaled by `scale_image`. `value_range` are the values
+    that become black and white instead.
 
-    `bands` are one or three, counted from 1: red, green and blue, or grey. Opacity is ignored then. Files of
-    more than three bands need them, unless the fourth is opacity by its tag. Raises `InputError` if the file
-    is missing, is not a readable image or lacks a band, or a setting cannot be used.
+    `bands` are counted from 1: red, green and blue; magenta and green; or gray. The alpha channel is ignored
+    then. Files of more than three bands need them, unless the fourth is alpha by its tag. Raises `InputError`
+    if the file is missing, is not a readable image or lacks a band, or a setting cannot be used.
     """
-    ImageReader(value_range, bands).check()
-    with named_errors(path, "image"):
-        picture = _read_picture(path, bands)
-        pixels = np.ma.getdata(picture.pixels)  # nodata is a colour here
-        image_rgb = _to_rgb(picture._replace(pixels=pixels), value_range, name=str(path))
-        if np.ma.isMA(image_rgb):
-            raise InputError("has NaN pixels")
-        return image_rgb
-
-
-def find_value_range(frames: Sequence[Path], *, bands: Bands | None = None) -> ValueRange | None:
-    """Return the range of values that the frames of a video share; None for 8 bits, and for floats.
-
-    Give it to `read_image` as `value_range` for every frame. By default, each image has its own range, so
-    that one bright pixel makes a frame darker than its neighbours. Up to five frames, spread over the video,
-    are read, so that neither a black first frame nor a single bright pixel decides.
-    """
-    tops = []
-    for path in frames[:: 1 + len(frames) // 5]:
-        with named_errors(path, "image"):
-            picture = _read_picture(path, bands)
-            if picture.pixels.dtype == np.uint8 or picture.pixels.dtype.kind == "f":
-                return None
-            tops.append(picture.white or choose_white(_split(np.ma.filled(picture.pixels, 0))[0]))
-    return 0, sorted(tops)[len(tops) // 2]
+    reader = ImageReader(value_range, bands)
+    reader.check()
+    image = reader.read(path)
+    if image.has_data is not None:  # Nodata is shown as a color here, but does not affect the scaling.
+        if np.isnan(image.colors).any():
+            raise InputError(f"{path} has NaN pixels")
+        image = replace(image, has_data=None, contrast=measure_contrast(image))
+    return show_image(image, value_range)
 
 
 def read_mask(path: Path, *, image: Path | None = None) -> np.ndarray:
@@ -205,46 +170,66 @@ def is_image(path: Path) -> bool:
         return False
 
 
-def to_rgb_array(
-    image: Array | Image.Image, *, value_range: ValueRange | None = None, name: str = "the image"
-) -> np.ndarray:
-    """Convert an image in memory to an RGB array.
+def accept_image(
+    image: Array | Image.Image | RawImage, value_range: ValueRange | None = None, *, name: str = "the image"
+) -> RawImage:
+    """Validate an image in memory. Only 8 bits are copied, because a result may refer to them.
 
     Parameters
     ----------
-    image : ndarray, Tensor or PIL image
+    image : ndarray, Tensor, PIL image or RawImage
         Grayscale or RGB, with or without an alpha channel, as integers or as floats in [0, 1]. The shape is
         (H, W), (H, W, C) or (C, H, W), or that of a batch of one image. A tensor may be on any device.
     value_range : pair of float, optional
-        Values of black and white, as in `read_image`. With it, floats may have any range.
+        Values of black and white. With it, floats may have any range.
     name : str
-        What an error message calls the image.
-
-    Returns
-    -------
-    ndarray, shape (H, W, 3)
-        uint8, or float32 in [0, 1] if the image has floats. Pixels with a masked or NaN channel are masked
-        and mid-gray. The array may share memory with `image`; see `own_copy`.
+        What messages call the image.
 
     Raises
     ------
     InputError
         If the image has another type, shape or range.
     """
+    if isinstance(image, RawImage):
+        return image
     try:
-        ImageReader(value_range).check()
         if isinstance(image, Image.Image):
-            pixels, orientation = pillow.pixels_of(image), image.getexif().get(ExifTags.Base.Orientation)
-            return _to_rgb(StoredImage(turn(pixels, orientation)), value_range, name=name)
+            pixels = turn(pillow.pixels_of(image), image.getexif().get(ExifTags.Base.Orientation))
+            return to_raw_image(StoredImage(pixels), name)
         if not isinstance(image, Array):
             raise InputError(f"must be an array, a tensor or a PIL image, got {type(image)}")
         pixels = to_channels_last(image)
+        pixels = own_copy(pixels, image) if pixels.dtype == np.uint8 else pixels
         if pixels.dtype.kind not in "iuf":
             raise InputError(f"must contain integers, or floats in [0, 1], got {pixels.dtype}")
-        white = 1 if pixels.dtype.kind == "f" else 255
-        return _to_rgb(StoredImage(pixels), value_range, name=name, white=white)
+        raw = to_raw_image(StoredImage(pixels, white=1 if pixels.dtype.kind == "f" else None), name)
+        if raw.white == 1 and value_range is None:
+            _check_floats(raw)
+        return raw
     except InputError as error:
         raise InputError(f"{name} {error}") from error
+
+
+def to_raw_image(stored: StoredImage, name: str, *, bands: Bands | None = None) -> RawImage:
+    """Separate the colors of an image from its nodata and its alpha channel; `bands` were selected for it."""
+    pixels, has_data = np.ma.getdata(stored.pixels), find_unmasked(stored.pixels)
+    if pixels.dtype.kind == "f" and not np.isfinite(pixels).all():
+        is_finite = np.isfinite(pixels).all(axis=2)
+        has_data = is_finite if has_data is None else has_data & is_finite
+    colors, opacity = pixels, None
+    if pixels.shape[2] in (2, 4):
+        _, alpha = _split(pixels if has_data is None else np.where(has_data[..., None], pixels, 0))
+        colors, opacity = pixels[..., :-1], None if alpha is None or alpha.min() == 1 else alpha[..., 0]
+    has_8_bits = pixels.dtype == np.uint8
+    return RawImage(
+        colors,
+        has_data,
+        opacity,
+        white=255 if has_8_bits else stored.white,
+        is_inverted=stored.is_inverted,
+        has_separate_bands=len(bands or ()) > 1 and not (stored.has_colors or has_8_bits),
+        name=name,
+    )
 
 
 def find_unmasked(values: np.ndarray) -> np.ndarray | None:
@@ -288,59 +273,10 @@ def _split(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
     return pixels[..., :-1], opacity / max(1, opacity.max())  # Floats from 0 to 255 have such an alpha too.
 
 
-def _to_rgb(
-    picture: StoredImage, value_range: ValueRange | None, *, name: str, white: int = 255
-) -> np.ndarray:
-    """Convert a picture as `to_rgb_array` does, to uint8, or to floats if `white` is 1."""
-    pixels = picture.pixels
-    is_scaled = pixels.dtype != np.uint8 or value_range is not None
-    if pixels.shape[2] == 3 and not (is_scaled or picture.is_inverted or np.ma.isMA(pixels)):
-        return pixels
-    if value_range is None and picture.white:
-        value_range = 0, picture.white
-    if pixels.dtype.kind == "f":
-        pixels = np.ma.masked_where(np.isnan(pixels), pixels)
-    is_known = find_unmasked(pixels)
-    pixels = np.ma.getdata(pixels)
-    if is_known is not None:
-        if not is_known.any():
-            raise InputError("has no unmasked pixel")
-        pixels = np.where(is_known[..., None], pixels, pixels.dtype.type(0))
-    colors, opacity = _split(pixels)
-    if is_scaled:
-        shown = colors if opacity is None else colors * (opacity > 0)
-        low, high = map(float, value_range or _default_range(shown, white, name))
-    rgb = np.empty((*colors.shape[:2], 3), np.uint8 if white == 255 else np.float32)
-    for top in range(0, len(rgb), _N_ROWS):
-        rows = slice(top, top + _N_ROWS)
-        shown = colors[rows]
-        if is_scaled:
-            shown = white * ((shown.astype(np.float64) - low) / (high - low)).clip(0, 1)
-        if picture.is_inverted:
-            shown = white - shown
-        if opacity is not None:
-            shown = white - opacity[rows] * (white - shown)
-        rgb[rows] = np.rint(shown) if white == 255 and shown.dtype.kind == "f" else shown
-    if is_known is None:
-        return rgb
-    rgb = np.where(is_known[..., None], rgb, rgb.dtype.type(white / 2))
-    return np.ma.MaskedArray(rgb, np.repeat(~is_known[..., None], 3, axis=2))
-
-
-def _default_range(colors: np.ndarray, white: int, name: str) -> ValueRange:
-    """Return the values that become black and white if no range is given; raise `InputError` if unknown."""
-    if colors.dtype.kind != "f":
-        top = choose_white(colors)
-        text = (
-            "%s has values up to %d, so it is read as %d bits (0 to %d), like other such images; set "
-            "`value_range` for another range"
-        )
-        log_once(logger, ("range", top), text, name, colors.max(), top.bit_length(), top)
-        return 0, top
-    if white == 255:
-        raise InputError("has floats of unknown range; give `value_range`, or convert it to 8 or 16 bits")
-    if colors.min() < -1e-5 or colors.max() > 1 + 1e-5:  # which filters exceed by rounding
-        found = f"{colors.min()} to {colors.max()}"
+def _check_floats(image: RawImage) -> None:
+    """Reject an array of floats outside [0, 1], which is usually a normalized tensor."""
+    valid = image.find_valid()
+    values = image.colors if valid is None else image.colors[valid]
+    if values.size and (values.min() < -_FLOAT_TOLERANCE or values.max() > 1 + _FLOAT_TOLERANCE):
         advice = "pass it without normalization, or set `value_range` for another range"
-        raise InputError(f"must have floats in [0, 1], got {found}; {advice}")
-    return 0, 1
+        raise InputError(f"must have floats in [0, 1], got {values.min()} to {values.max()}; {advice}")

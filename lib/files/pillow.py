@@ -58,7 +58,8 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
             if wide is not None:
                 pixels = wide[..., [0, 3]] if str(layout).startswith("LA") else wide
         pixels = turn(pixels, image.getexif().get(ExifTags.Base.Orientation))
-        stored = StoredImage(pixels, white, has_opacity=pixels.shape[2] in (2, 4), is_lossy=is_lossy)
+        has_opacity, has_colors = pixels.shape[2] in (2, 4), pixels.shape[2] >= 3
+        stored = StoredImage(pixels, white, has_opacity, is_lossy=is_lossy, has_colors=has_colors)
         return stored if bands is None else stored.with_bands(bands)
 
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from lib.runtime.errors import InputError, is_out_of_memory
 
-Bands = tuple[int, ...]  # of a file, from 1: red, green and blue, or one of grey
+Bands = tuple[int, ...]  # of a file, from 1: red, green and blue; magenta and green; or gray
 
 VIDEO_SUFFIXES = (
     *(".3gp", ".avi", ".flv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts", ".ogv"),
@@ -29,11 +29,15 @@ class StoredImage(NamedTuple):
     has_opacity: bool = False  # in the last channel
     is_inverted: bool = False  # 0 is white
     is_lossy: bool = False  # the edges of a mask have greys
+    has_colors: bool = False  # True if the file names the channels red, green and blue, in this order
 
     def with_bands(self, bands: Bands) -> "StoredImage":
         """Choose bands, without opacity."""
         check_bands(bands, self.pixels.shape[2])
-        return self._replace(pixels=self.pixels[..., [band - 1 for band in bands]], has_opacity=False)
+        pixels = self.pixels[..., [band - 1 for band in to_channels(bands)]]
+        return self._replace(
+            pixels=pixels, has_opacity=False, has_colors=self.has_colors and tuple(bands) == (1, 2, 3)
+        )
 
 
 @contextmanager
@@ -65,22 +69,22 @@ def is_tiff(path: Path) -> bool:
         return file.read(4) in (b"II*\0", b"MM\0*", b"II+\0", b"MM\0+")  # the last two are of BigTIFF
 
 
+def to_channels(bands: Bands) -> Bands:
+    """Return the band of each channel. Of two bands, the first is magenta and the second is green."""
+    return (*bands, bands[0]) if len(bands) == 2 else bands
+
+
 def check_bands(bands: Bands | None, n_bands: float = math.inf) -> None:
-    """Raise `InputError` unless the bands are None, or one or three numbers from 1 to `n_bands`."""
-    if bands is not None and (len(bands) not in (1, 3) or min(bands) < 1):
-        text = (
-            f"{' '.join(map(str, bands))}: expected three bands (red, green and blue) or one band (grayscale)"
-        )
-        raise InputError(text, parameter="bands")
+    """Raise `InputError` unless the bands are None, or one to three numbers from 1 to `n_bands`."""
+    if bands is not None and (not 1 <= len(bands) <= 3 or min(bands) < 1):
+        raise InputError(f"{' '.join(map(str, bands))}: expected one to three bands", parameter="bands")
     if bands is not None and max(bands) > n_bands:
         raise InputError(f"has only {n_bands} bands, so there is no band {max(bands)} for `bands`")
 
 
 def must_choose(n_bands: int) -> InputError:
     """Return the error for a file whose bands do not say which are red, green and blue."""
-    return InputError(
-        f"has {n_bands} bands; select three (red, green and blue) or one (grayscale) with `bands`"
-    )
+    return InputError(f"has {n_bands} bands; select three (red, green and blue), two or one with `bands`")
 
 
 def turn(pixels: np.ndarray, orientation: int | None) -> np.ndarray:
@@ -98,14 +102,8 @@ def top_of(values: np.ndarray) -> int:
     low, high = values.min(), values.max()
     if low < 0 or high >= 2 ** _N_BITS[-1]:
         text = f"has integer pixels of unknown range, here {low} to {high}"
-        raise InputError(f"{text}; give `value_range`, or convert it to unsigned 8 or 16 bits")
+        raise InputError(f"{text}; convert it to unsigned 8 or 16 bits")
     return next(2**n_bits - 1 for n_bits in _N_BITS if high < 2**n_bits)
-
-
-def choose_white(colors: np.ndarray) -> int:
-    """Return `top_of` an image, but ignore a few hot pixels if they would leave it at most 16 gray levels."""
-    top, usual = top_of(colors), np.quantile(colors.ravel()[:: colors.size // 100_000 | 1], 0.999)
-    return top_of(np.ceil(usual)) if 0 < usual < top / 16 else top
 
 
 def opacity_of(pixels: np.ndarray) -> np.ndarray:

@@ -15,6 +15,7 @@ from lib.files.pairing import find_nearest
 from lib.files.reading import VIDEO_SUFFIXES
 from lib.files.values import ARRAY_SUFFIXES, read_array, read_values, to_measurements
 from lib.files.videos import Video, open_video
+from lib.preprocessing.scaling import show_image
 from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
@@ -115,15 +116,16 @@ class _Decoder:
 
     def __init__(self, video: Video) -> None:
         self._video, self._lock = video, Lock()
-        self._frames, self._n_decoded = video.read(), 0
+        self._frames, self._n_decoded = video.read_raw(), 0
         self._recent: deque[np.ndarray] = deque(maxlen=_N_CACHED_FRAMES)
 
     def read(self, idx: int) -> np.ndarray:
         with self._lock:
             if idx < self._n_decoded - len(self._recent):
-                self._frames, self._n_decoded = self._video.read(), 0
+                self._frames, self._n_decoded = self._video.read_raw(), 0
                 self._recent.clear()
             while self._n_decoded <= idx:
-                self._recent.append(next(self._frames))
+                frame = next(self._frames)
+                self._recent.append(show_image(frame) if frame.is_displayable else frame.colors)
                 self._n_decoded += 1
             return self._recent[idx - self._n_decoded]

@@ -61,7 +61,8 @@ def read(path: Path, bands: Bands | None = None, *, whole: bool = False) -> Stor
                 return pillow.read(path, bands)  # which is upright
             if whole and nodata is not None:  # without GDAL
                 pixels = np.ma.MaskedArray(pixels, pixels.astype(np.float32) == np.float32(nodata))
-            stored = StoredImage(pixels, has_opacity=pixels.shape[2] in (2, 4) and _kind_of_opacity(page) > 0)
+            has_opacity = pixels.shape[2] in (2, 4) and _kind_of_opacity(page) > 0
+            stored = StoredImage(pixels, None, has_opacity, has_colors=page.photometric == PHOTOMETRIC.RGB)
             if bands is not None:
                 stored = stored.with_bands(bands)
             elif not whole:

@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -14,11 +14,14 @@ import numpy as np
 from PIL import Image, ImageSequence
 from tqdm import tqdm
 
-from lib.files.images import DEFAULT_READER, ImageReader, find_value_range, resize_image, to_rgb_array
+from lib.files.images import DEFAULT_READER, ImageReader, accept_image, resize_image
 from lib.files.listing import list_visible
 from lib.files.numbering import in_order, numbers_of
 from lib.files.places import CHANNEL_WORD
 from lib.files.reading import named_errors
+from lib.preprocessing.contrast import VideoContrast
+from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.scaling import ValueRange, show_image
 from lib.runtime.errors import InputError, missing_path, need
 from lib.runtime.notices import hides_progress, log_once
 
@@ -39,10 +42,15 @@ class Video:
 
     name: str  # of its file or folder
     times: np.ndarray  # seconds at which each frame is shown, and at which the last one ends
-    read: Callable[[], Iterator[np.ndarray]]  # yields the frames, each (H, W, 3) uint8 RGB
+    read_raw: Callable[[], Iterator[RawImage]]  # yields the frames with their stored values
     pixel_aspect: Fraction = Fraction(1)  # width by height of a pixel, as players show it
     files: Sequence[Path] = ()  # of the frames; empty for a video file
     first_timestamp: float = 0.0  # seconds, as the file stores it
+    value_range: ValueRange | None = None  # of `scale_image`
+
+    def read(self) -> Iterator[np.ndarray]:
+        """Yield the frames as results show them, each (H, W, 3) uint8."""
+        return (image_rgb for _, image_rgb in show_frames(self.read_raw(), self.value_range))
 
     def __len__(self) -> int:
         return self.n_frames
@@ -57,13 +65,23 @@ class Video:
         return float(self.n_frames / (self.times[-1] - self.times[0]))
 
 
+def show_frames(
+    frames: Iterable[RawImage], value_range: ValueRange | None
+) -> Iterator[tuple[RawImage, np.ndarray]]:
+    """Yield each frame with the result of `show_image`. Frames of more than 8 bits share their scaling."""
+    recent = VideoContrast()
+    for frame in frames:
+        is_known = frame.is_displayable or value_range is not None
+        yield frame, show_image(frame if is_known else recent.update(frame), value_range)
+
+
 def open_video(
     path: Path, *, every: int = 1, reader: ImageReader = DEFAULT_READER, keeps_bits: bool = False
 ) -> Video:
     """Open a video file, an animated picture or a folder of frames; raises `InputError` if it is none.
 
-    Only one of `every` frames is read, from the first. With `keeps_bits`, a gray video of more than 8 bits,
-    such as depth, yields frames (H, W, 1) uint16, and a file with several video streams is rejected.
+    Only one of `every` frames is read, from the first. With `keeps_bits`, as for depth, only the luma of
+    a video of more than 8 bits is read, in 16 bits, and a file with several video streams is rejected.
     Otherwise, its color stream is read.
     """
     if path.is_dir():
@@ -81,11 +99,10 @@ def open_video(
     is_picture = re.match(rb"GIF8|\x89PNG|RIFF....WEBP|II\*\0|MM\0\*", header, re.DOTALL)
     video = _open_animation(path) if is_picture else _open_video_file(path, keeps_bits=keeps_bits)
 
-    def read() -> Iterator[np.ndarray]:
-        for frame in islice(video.read(), 0, None, every):
-            yield to_rgb_array(frame, value_range=reader.value_range) if reader.value_range else frame
+    def read() -> Iterator[RawImage]:
+        return islice(video.read_raw(), 0, None, every)
 
-    return replace(video, times=_thin_out(video.times, every), read=read)
+    return replace(video, times=_thin_out(video.times, every), read_raw=read, value_range=reader.value_range)
 
 
 def video_of_images(
@@ -95,15 +112,15 @@ def video_of_images(
     frame_shape: tuple[int, int] | None = None,
     reader: ImageReader = DEFAULT_READER,
 ) -> Video:
-    """Return images as the frames of a video, all in one range of values, and resized to `frame_shape`."""
+    """Return images as the frames of a video. With `frame_shape`, they are resized to it, in 8 bits."""
 
-    def read() -> Iterator[np.ndarray]:
-        value_range = reader.value_range or find_value_range(files, bands=reader.bands)
+    def read() -> Iterator[RawImage]:
         for file in files:
-            image_rgb = reader._replace(value_range=value_range).read(file)
-            yield resize_image(image_rgb, frame_shape) if frame_shape else image_rgb
+            frame = reader.read(file).without_holes()
+            yield accept_image(resize_image(show_image(frame), frame_shape)) if frame_shape else frame
 
-    return Video(name, np.arange(len(files) + 1) / DEFAULT_FRAME_RATE, read, files=files)
+    times = np.arange(len(files) + 1) / DEFAULT_FRAME_RATE
+    return Video(name, times, read, files=files, value_range=reader.value_range)
 
 
 def _thin_out(times: np.ndarray, every: int) -> np.ndarray:
@@ -147,7 +164,7 @@ def _has_one_channel(path: Path) -> bool:
 def _open_animation(path: Path) -> Video:
     """Open a GIF, WebP, APNG or TIFF file; frames lie on white where they are transparent."""
 
-    def frames() -> Iterator[tuple[np.ndarray, float]]:
+    def frames() -> Iterator[tuple[RawImage, float]]:
         """Yield the frames with their milliseconds."""
         formats = ["GIF", "WEBP", "PNG", "TIFF"]
         with named_errors(path, "animation"), Image.open(path, formats=formats) as image:
@@ -155,16 +172,15 @@ def _open_animation(path: Path) -> Video:
             first = int(image.info.get("default_image", False))
             for frame in islice(ImageSequence.Iterator(image), first, None):
                 frame.load()  # sets the duration of a WebP
-                if frame.mode.startswith(("I", "F")):  # each frame would get its own range of values
-                    raise InputError("has more than 8 bits; save its frames as images in a folder")
                 delay = 1000 / DEFAULT_FRAME_RATE if image.format == "TIFF" else frame.info.get("duration", 0)
-                yield to_rgb_array(frame, name=str(path)), delay if delay > 10 else 100  # as in browsers
+                raw = accept_image(frame, name=str(path)).without_holes()
+                yield raw, delay if delay > 10 else 100  # as in browsers
 
     delays = [delay for _, delay in frames()]
     if not delays:
         raise InputError(f"{path} has no frame")
     times = np.cumsum([0, *delays]) / 1000
-    return Video(path.stem, times, lambda: (image_rgb for image_rgb, _ in frames()))
+    return Video(path.stem, times, lambda: (frame for frame, _ in frames()))
 
 
 def _open_video_file(path: Path, *, keeps_bits: bool) -> Video:
@@ -197,16 +213,14 @@ def _open_video_file(path: Path, *, keeps_bits: bool) -> Video:
         first_timestamp = float((stamps[0][0] or 0) * stream.time_base)
         pixel_aspect = stream.sample_aspect_ratio or Fraction(1)
 
-    def read() -> Iterator[np.ndarray]:
+    def read() -> Iterator[RawImage]:
         matrix = None
         with _opened(path) as (_, decoded):
             frames = chain.from_iterable(frames for _, frames in decoded)
             for frame in islice(frames, len(stamps)):  # a recording may go on
                 matrix = frame.side_data.get("DISPLAYMATRIX") or matrix
-                if keeps_bits and frame.format.components[0].bits > 8 and not frame.format.is_rgb:
-                    yield _turn(frame.to_ndarray(format="gray16le")[..., None], matrix)
-                else:
-                    yield _turn(_to_rgb(frame), matrix)
+                colors, white = _read_colors(frame, keeps_bits=keeps_bits)
+                yield RawImage(_turn(colors, matrix), white=white, name=str(path))
 
     is_upright = _turn(np.empty((1, 2)), matrix).shape == (1, 2)
     pixel_aspect = pixel_aspect if is_upright else 1 / pixel_aspect
@@ -299,14 +313,27 @@ def _choose_stream(container: Any) -> Any:
     return colored[0] if colored and best not in colored else best
 
 
-def _to_rgb(frame: Any) -> np.ndarray:
+def _read_colors(frame: Any, *, keeps_bits: bool) -> tuple[np.ndarray, int]:
+    """Return the gray values or colors of a frame in its own bits, (H, W, 1 or 3), and the value of white."""
+    layout = frame.format
+    n_bits = min(layout.components[0].bits, 16)
+    if n_bits <= 8 or (keeps_bits and layout.is_rgb):
+        return _to_rgb(frame, "rgb24"), 255
+    if keeps_bits:
+        return frame.to_ndarray(format="gray16le")[..., None], 2**16 - 1
+    if len(layout.components) == 1:  # A conversion could treat the values as limited to the range of TV.
+        return frame.to_ndarray()[..., None], 2**n_bits - 1
+    return _to_rgb(frame, "rgb48le") >> (16 - n_bits), 2**n_bits - 1
+
+
+def _to_rgb(frame: Any, layout: str) -> np.ndarray:
     """Convert a frame by its colour matrix, BT.709 for HD videos, also without a tag, as in players."""
     matrix = frame.colorspace
     if matrix == 2:  # no tag
         matrix = 1 if is_hd((frame.height, frame.width)) else 5
     # RGB has no matrix, but PyAV 15 ignores matrix and range of the frame unless they differ from others.
     options = {"src_colorspace": matrix, "src_color_range": frame.color_range, "dst_colorspace": 5}
-    return frame.to_ndarray(format="rgb24", **options)
+    return frame.to_ndarray(format=layout, **options)
 
 
 def is_hd(shape: tuple[int, int]) -> bool:

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -10,9 +10,11 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from lib.files.images import ValueRange, to_rgb_array
-from lib.files.reading import choose_white
-from lib.preprocessing.image import Array, to_channels_last
+from lib.files.images import accept_image
+from lib.preprocessing.contrast import join_contrasts, measure_contrast
+from lib.preprocessing.image import Array
+from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.scaling import ValueRange, show_image
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.errors import InputError, need, size_text
 from lib.runtime.pipeline_settings import PipelineSettings
@@ -32,7 +34,10 @@ _MIN_FRAME_SIDE = 16  # pixels; OpenCV's DIS may crash on smaller frames
 
 
 def estimate_flow(
-    frame: Array | Image.Image, next_frame: Array | Image.Image, *, value_range: ValueRange | None = None
+    frame: Array | Image.Image | RawImage,
+    next_frame: Array | Image.Image | RawImage,
+    *,
+    value_range: ValueRange | None = None,
 ) -> np.ndarray:
     """Estimate the optical flow between two frames with OpenCV's Dense Inverse Search (DIS) [1]_.
 
@@ -42,7 +47,7 @@ def estimate_flow(
         RGB or grayscale images of the same size, in any format that `Segmenter` accepts, or two batches
         (B, C, H, W). Tensors may be on any device. Swap the arguments to get the backward flow.
     value_range : pair of float, optional
-        Values of black and white. Default: [0, 1] for floats, and the fewest bits that hold both frames.
+        Values of black and white. By default, frames of more than 8 bits share an automatic range.
 
     Returns
     -------
@@ -66,10 +71,11 @@ def estimate_flow(
         pairs = zip(frame, next_frame, strict=True)
         return np.stack([estimate_flow(*pair, value_range=value_range) for pair in pairs])
 
-    white, next_white = find_white(frame), find_white(next_frame)
-    if value_range is None and white and next_white:
-        value_range = 0, max(white, next_white)
-    first, second = (_to_gray(to_rgb_array(each, value_range=value_range)) for each in (frame, next_frame))
+    images = [accept_image(each, value_range) for each in (frame, next_frame)]
+    if not any(image.is_displayable for image in images):
+        contrast = join_contrasts(map(measure_contrast, images))
+        images = [replace(image, contrast=contrast) for image in images]
+    first, second = (_to_gray(show_image(image, value_range)) for image in images)
     _check_size("the second frame", second.shape, first.shape)
     return _create_dis("medium", first.shape).calc(first, second, None)
 
@@ -97,16 +103,6 @@ def estimate_video_flow(
     grows with their size. `QUICK` is `ADAPTIVE` with fewer patches and iterations.
     """
     return mapper(partial(_estimate_frame_flow, preset), _with_neighbors(name, frames))
-
-
-def find_white(image: Array | Image.Image) -> int | None:
-    """Return the default value of white for an image with integers of more than 8 bits, otherwise None."""
-    with suppress(InputError):  # `to_rgb_array` reports an image that cannot be used.
-        pixels = to_channels_last(image if isinstance(image, Array) else np.asarray(image))
-        if pixels.dtype.kind in "iu" and pixels.dtype.itemsize > 1:
-            n_colors = 3 if pixels.shape[2] >= 3 else 1  # without an alpha channel
-            return choose_white(np.ma.filled(pixels[..., :n_colors], 0))
-    return None
 
 
 def _with_neighbors(name: str, frames: Iterable[np.ndarray]) -> Iterator[tuple]:

@@ -17,11 +17,13 @@ logged: dict[Hashable, object] = {}  # the first call of `log_once` by its key; 
 MISSING_CHANNEL = "missing channel"  # key of the warning about an extra channel without any value
 
 
-def log_once(logger: logging.Logger, key: Hashable, message: str, *args: object) -> None:
+def log_once(
+    logger: logging.Logger, key: Hashable, message: str, *args: object, level: int = logging.WARNING
+) -> None:
     """Log a message, unless one with the same key was logged since the start of the run."""
     call = object()
     if logged.setdefault(key, call) is call:  # in one step, as several threads read images
-        logger.warning(message, *args)
+        logger.log(level, message, *args)
 
 
 def skip_warning(key: Hashable) -> None:

@@ -67,7 +67,7 @@ def test_an_orthophoto_with_nodata_0_keeps_pure_colours(path, dtype):
     image = read_geotiff(path)
     np.testing.assert_array_equal(image.pixels.data, values)
     np.testing.assert_array_equal(image.pixels.mask, np.broadcast_to(is_empty[:, None, None], values.shape))
-    np.testing.assert_array_equal(ImageReader().read_masked(path)[4:], values[4:])
+    np.testing.assert_array_equal(ImageReader().read(path).colors[4:], values[4:])
     for band, pixels in read_each_band(path):
         np.testing.assert_array_equal(pixels.data, values[..., band - 1])
         np.testing.assert_array_equal(pixels.mask, np.broadcast_to(is_empty[:, None], SHAPE))
@@ -77,10 +77,10 @@ def test_nodata_of_single_bands(path):
     values = make_bands(4, np.int16)
     values[2:5, :, 0] = values[4:7, :, 3] = values[4, :, 1] = -9999
     write_geotiff(path, values, nodata=-9999, **UTM)
-    image_rgb = ImageReader(bands=(4, 2, 1)).read_masked(path)  # 8 bits, as -9999 does not count
-    np.testing.assert_array_equal(image_rgb.mask[:, 0, 0], np.arange(20) == 4)
-    expected = np.where(values < 0, 0, values)[..., [3, 1, 0]]
-    np.testing.assert_array_equal(image_rgb.data[5:], expected[5:])
+    image = ImageReader(bands=(4, 2, 1)).read(path)
+    np.testing.assert_array_equal(image.has_data[:, 0], np.arange(20) != 4)
+    np.testing.assert_array_equal(image.colors[7:], values[7:, :, [3, 1, 0]])
+    assert image.colors[image.has_data].min() >= 0
     for band, pixels in read_each_band(path):
         np.testing.assert_array_equal(pixels.mask, values[..., band - 1] == -9999)
 
@@ -89,9 +89,9 @@ def test_nan_in_one_band_leaves_a_pixel_out(path):
     values = make_bands(3, np.float32) / 200
     values[0, :3, 0] = np.nan, np.inf, -np.inf
     write_geotiff(path, values, photometric="rgb", **UTM)
-    image_rgb = ImageReader(value_range=(0, 1)).read_masked(path)
-    assert np.argwhere(image_rgb.mask.all(axis=2)).tolist() == [[0, 0], [0, 1], [0, 2]]
-    np.testing.assert_allclose(image_rgb[1:], values[1:] * 255, atol=0.51)
+    image = ImageReader().read(path)
+    assert np.argwhere(~image.has_data).tolist() == [[0, 0], [0, 1], [0, 2]]
+    np.testing.assert_array_equal(image.colors[1:], values[1:])
 
 
 @pytest.mark.parametrize("nodata", [None, 0])
@@ -114,7 +114,7 @@ def test_names_and_palettes(path):
     np.testing.assert_array_equal(read_geotiff(path).pixels, values[..., [3, 1, 0]])
     write_geotiff(path, values, photometric="minisblack", **UTM)
     with pytest.raises(InputError, match=r"a\.tif has 5 bands; select three"):
-        ImageReader().read_masked(path)
+        ImageReader().read(path)
     write_geotiff(path, values[..., :1], nodata=7, photometric="palette", **UTM)
     with rasterio.open(path, "r+") as file:
         file.write_colormap(1, {index: (index, 255 - index, 9) for index in range(256)})
@@ -138,7 +138,7 @@ def test_only_images_without_a_place_are_turned(path, has_place):
     place = [(33550, "d", 3, (10, 10, 0), True), (33922, "d", 6, (0, 0, 0, 500_000, 4_600_000, 0), True)]
     tifffile.imwrite(path, make_bands(1, np.uint8)[..., 0], extratags=tags + place * has_place)
     upright = SHAPE if has_place else SHAPE[::-1]
-    assert ImageReader().read_masked(path).shape[:2] == read_image_shape(path) == upright
+    assert ImageReader().read(path).shape == read_image_shape(path) == upright
     assert read_mask(path).shape == read_values(path).shape[:2] == upright
 
 
@@ -157,7 +157,7 @@ def test_without_rasterio(path, monkeypatch, caplog):
     assert is_geotiff(path)
     monkeypatch.setitem(sys.modules, "rasterio", None)
     for _ in range(2):
-        np.testing.assert_array_equal(ImageReader().read_masked(path)[..., 0], values[..., 0])
+        np.testing.assert_array_equal(ImageReader().read(path).colors[..., 0], values[..., 0])
     (message,) = caplog.messages
     assert "a.tif has georeferencing or nodata values, which are ignored" in message
     assert message.endswith("pip install rasterio pyogrio")
@@ -169,10 +169,10 @@ def test_damaged_and_complex_files_are_named(path):
     write_geotiff(path, make_bands(3, np.uint8), **UTM)
     path.write_bytes(path.read_bytes()[:900])
     with pytest.raises(InputError, match=r"^\S*a\.tif is not a readable image \(Read failed"):
-        ImageReader().read_masked(path)
+        ImageReader().read(path)
     write_geotiff(path, make_bands(1, np.complex64), **UTM)
     with pytest.raises(InputError, match=r"^\S*a\.tif has complex pixels"):
-        ImageReader().read_masked(path)
+        ImageReader().read(path)
 
 
 @pytest.mark.parametrize(("largest", "dtype"), [(254, "uint8"), (255, "uint16"), (65_535, "uint32")])

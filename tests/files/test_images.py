@@ -10,9 +10,9 @@ import pytest
 import tifffile
 from PIL import Image
 
-from helpers import NEEDS_AVIF, insert_png_chunk, make_quadrants
+from helpers import NEEDS_AVIF, insert_png_chunk, make_quadrants, to_rgb_array
 from lib.files import tiff
-from lib.files.images import ImageReader, is_image, read_image, read_image_shape, read_mask, to_rgb_array
+from lib.files.images import ImageReader, accept_image, is_image, read_image, read_image_shape, read_mask
 from lib.files.values import read_values
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
@@ -121,14 +121,14 @@ def test_chosen_bands(tmp_path, dtype, planar):
     values = np.random.default_rng(0).integers(0, 256, (20, 31, 5)).astype(dtype)
     stored = values if planar == "contig" else np.moveaxis(values, 2, 0)
     path = write(tmp_path / "a.tif", stored, planarconfig=planar, compression="zlib")
-    value_range = (0, 255) if dtype == np.float32 else None
-    for bands in ((4, 3, 2), (5,)):
+    value_range = None if dtype == np.uint8 else (0, 255)
+    for bands, channels in {(4, 3, 2): [3, 2, 1], (5, 1): [4, 0, 4], (5,): [4]}.items():
         image_rgb = read_image(path, bands=bands, value_range=value_range)
-        np.testing.assert_array_equal(image_rgb, as_rgb(values[..., [band - 1 for band in bands]], 255))
+        np.testing.assert_array_equal(image_rgb, as_rgb(values[..., channels], 255))
     for bands, error in (
         (None, r"a\.tif has 5 bands; select three"),
         ((1, 2, 6), r"a\.tif has only 5 bands, so there is no band 6 for `bands`"),
-        ((1, 2), "`bands` 1 2: expected three bands"),
+        ((1, 2, 3, 4), "`bands` 1 2 3 4: expected one to three bands"),
     ):
         with pytest.raises(InputError, match=error):
             read_image(path, bands=bands)
@@ -147,12 +147,10 @@ def test_floats_and_nan(tmp_path):
     values = RAMP.astype(np.float32)
     path = write(tmp_path / "a.tif", values, photometric="rgb")
     np.testing.assert_allclose(read_image(path, value_range=(0, 2)), RAMP * 127.5, atol=0.51)
-    with pytest.raises(InputError, match=r"a\.tif has floats of unknown range; give `value_range`"):
-        read_image(path)
+    np.testing.assert_allclose(read_image(path), RAMP * 255, atol=0.51)
     values[3, 4, 1] = np.nan
     write(path, values, photometric="rgb")
-    masked = ImageReader((0, 1)).read_masked(path)
-    assert np.argwhere(masked.mask.all(axis=2)).tolist() == [[3, 4]]
+    assert np.argwhere(~ImageReader().read(path).has_data).tolist() == [[3, 4]]
     write(path, np.array([[0, 0.1, np.nan], [-1, 1, 0]], np.float32)[..., None])
     np.testing.assert_array_equal(read_mask(path), [[0, 1, 0], [1, 1, 0]])
 
@@ -163,11 +161,10 @@ def test_arrays_in_memory():
     smoothed = np.where(RAMP > 0.5, 1 + 1e-12, RAMP)
     np.testing.assert_array_equal(to_rgb_array(smoothed), np.minimum(smoothed, 1).astype(np.float32))
     masked = np.ma.masked_equal(np.arange(12).reshape(3, 4), 5)
-    assert np.argwhere(to_rgb_array(masked).mask.all(axis=2)).tolist() == [[1, 1]]
+    assert np.argwhere(~accept_image(masked).has_data).tolist() == [[1, 1]]
     for image, error in (
         (255 * RAMP, r"the image must have floats in \[0, 1\], got 0.0 to 255.0"),
         (np.zeros((4, 5, 6)), r"must be \(H, W\)"),
-        (np.array([[0, -1]]), "integer pixels of unknown range"),
         ([[1]], "must be an array, a tensor or a PIL image"),
     ):
         with pytest.raises(InputError, match=error):
@@ -216,7 +213,9 @@ def test_pages_count_as_bands(tmp_path, caplog, options):
 def test_an_array_that_tifffile_saved_with_a_page_for_each_row(tmp_path):
     values = np.random.default_rng(0).integers(0, 256, (20, 31, 5)).astype(np.uint16)
     tifffile.imwrite(tmp_path / "a.tif", values)
-    np.testing.assert_array_equal(read_image(tmp_path / "a.tif", bands=(5, 1, 2)), values[..., [4, 0, 1]])
+    np.testing.assert_array_equal(
+        ImageReader(bands=(5, 1, 2)).read(tmp_path / "a.tif").colors, values[..., [4, 0, 1]]
+    )
     assert read_image_shape(tmp_path / "a.tif") == (20, 31)
     with pytest.raises(InputError, match=r"a\.tif has 5 bands; select three"):
         read_image(tmp_path / "a.tif")

@@ -11,7 +11,7 @@ import tifffile
 
 from helpers import write_geotiff
 from lib.datasets.channels import find_channels
-from lib.files.images import ImageReader, read_image, read_mask
+from lib.files.images import read_image, read_mask
 from lib.files.values import read_values
 from lib.runtime.errors import InputError
 
@@ -170,7 +170,6 @@ def test_pictures_of_9_to_15_bits(tmp_path, kind, n_bits):
         expected = 255 - expected if kind == "white is 0" else expected
         found = read_image(path, value_range=value_range)[..., 0]
         np.testing.assert_allclose(found, expected, atol=1)
-        np.testing.assert_array_equal(ImageReader(value_range).read_masked(path)[..., 0], found)
 
 
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16])

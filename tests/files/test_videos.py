@@ -268,9 +268,6 @@ def test_pages_of_a_tiff_file(tmp_path):
     frames = np.stack([np.roll(make_quadrants()[0], 10 * idx, axis=1) for idx in range(4)])
     tifffile.imwrite(tmp_path / "a.tif", frames)
     np.testing.assert_array_equal(list(open_video(tmp_path / "a.tif").read()), frames)
-    tifffile.imwrite(tmp_path / "a.tif", frames[..., 0].astype(np.uint16), photometric="minisblack")
-    with pytest.raises(InputError, match="more than 8 bits; save its frames as images"):
-        open_video(tmp_path / "a.tif")
 
 
 def test_masks_among_frames_are_no_frames(tmp_path, caplog):

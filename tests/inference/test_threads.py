@@ -14,6 +14,7 @@ from PIL import Image
 
 import segment
 from helpers import translated_frames
+from lib.files.images import accept_image
 from lib.files.videos import Video
 from lib.inference.frames import FrameFiles, segment_frames
 from lib.optflow.sources import FlowSettings
@@ -117,7 +118,7 @@ def test_frames_before_a_broken_one_are_kept():
 
 def test_threads_read_only_a_few_frames_ahead():
     remaining = iter(20 * FRAMES)
-    video = Video("clip", np.arange(141), lambda: remaining)
+    video = Video("clip", np.arange(141), lambda: map(accept_image, remaining))
     results = segment_frames(
         Segmenter.from_checkpoint("none"), video, FrameFiles(), FlowSettings(), [12], temporal=True
     )

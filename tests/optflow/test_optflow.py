@@ -177,7 +177,8 @@ def test_shot_changes_and_repeated_frames_give_no_flow(tmp_path):
     other_shot = [gravel()[:90, left : left + 120] for left in (0, 2)]
     files = write_frames(tmp_path / "clip", [first, second, noisy, third, *other_shot])
     settings = FlowSettings(preset=ADAPTIVE, drops_invalid=True)
-    frames = list(read_frames("clip", open_video(tmp_path / "clip").read(), FrameFiles(), settings))
+    video = open_video(tmp_path / "clip")
+    frames = list(read_frames(video, video.read_raw(), FrameFiles(), settings))
     expected = [(3, 0), (0, -3), (3, 0), (0, -3), (-2, 0), (0, 2)]
     for frame, of_image, speeds in zip(frames, flows_of_images(files, settings), expected, strict=True):
         np.testing.assert_array_equal(of_image.read((90, 120)), frame.flow)

@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from helpers import make_quadrants
-from lib.files.images import to_rgb_array
+from helpers import make_quadrants, to_rgb_array
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 
