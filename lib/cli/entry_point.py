@@ -235,7 +235,8 @@ def run(main: Callable[[], object]) -> NoReturn:
             needing_memory = ("--batchsize", "--crop_size", "--nworkers")
             is_inference = "--out_of_core" in Parser.known  # of a single image, or the first frame of a video
             advice = [f"lower {each}" for each in needing_memory if each in Parser.known and not is_inference]
-            status = _report(f"out of memory; {', '.join([*advice, 'use smaller images'])}", 1)
+            advice.append("use --spixel_size or smaller images" if is_inference else "use smaller images")
+            status = _report(f"out of memory; {', '.join(advice)}", 1)
         elif "InvalidCxxCompiler" in str(error):  # PyTorch looks for the compiler at the first forward pass
             status = _report("--compile needs a C++ compiler, and none was found", 2)
         elif "DataLoader worker (pid" in str(error):  # PyTorch may raise this one anywhere

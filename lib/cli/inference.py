@@ -53,8 +53,8 @@ def _rgb_color(text: str) -> tuple[int, ...]:
 
 
 _MAIN_OPTIONS = (
-    *("nspix", "levels", "out", "base_model_weights", "comp_model_weights", "extra", "extra_missing", "flow"),
-    *("value_range", "temporal", "save_labels", "device"),
+    *("nspix", "spixel_size", "levels", "out", "base_model_weights", "comp_model_weights", "extra"),
+    *("extra_missing", "flow", "value_range", "temporal", "save_labels", "device"),
 )
 _IMAGES = "segment these image files, folders (recursively) or patterns such as '*.jpg', or one video"
 
@@ -135,8 +135,8 @@ class _Inputs:
         **FLAG,
     )
     batchsize = option(
-        "segment this many images or frames at a time, or fewer if they are large; default: 8 on CUDA, 1 on "
-        "MPS, and one per PyTorch thread on a CPU, up to 8",
+        "segment this many images, frames or tiles at a time, or fewer if they are large; default: 8 on "
+        "CUDA, 1 on MPS, and one per PyTorch thread on a CPU, up to 8",
         type=positive_int,
     )
     out_of_core = option(
@@ -236,6 +236,14 @@ class _Speed:
     """How long it takes."""
 
     compile = option("compile the network, which takes a minute for each image size", **FLAG)
+    scheduler = option(
+        "run the tiles of large images on the dask.distributed cluster at this address, whose workers need "
+        "this package and the same files; default: threads on this machine",
+        needs="spixel_size",
+        unless={"compile": [True]},
+        of_images=True,
+        metavar="ADDRESS",
+    )
     profile = option("log the time of each stage", **FLAG)
 
 
@@ -253,7 +261,7 @@ class InferenceParser(Parser):
         )
         self._negative_number_matcher = re.compile(r"-\.?\d")  # The point -3,4 is a value, not an option.
         first = self.add_argument_group("main options")
-        add_shared(first.add_mutually_exclusive_group(), "nspix", "levels")
+        add_shared(first.add_mutually_exclusive_group(), "nspix", "spixel_size", "levels")
         add_options(first, _Sources, "out")
         add_shared(first, weights)
         self.channels = self.add_argument_group("optical flow and other extra channels")

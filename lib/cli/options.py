@@ -151,6 +151,11 @@ class _Shared:
 
     # Superpixels
     nspix = option("segment into exactly this many superpixels", type=positive_int, default=200)
+    spixel_size = option(
+        "make superpixels this many pixels wide on average, instead of --nspix; large images run in tiles",
+        type=number(float, low=1),
+        metavar="WIDTH",
+    )
     levels = option(
         "compute a superpixel hierarchy with these numbers of superpixels, instead of --nspix; outputs "
         "other than --out and --save_labels contain only the finest level",

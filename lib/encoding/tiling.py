@@ -1,8 +1,9 @@
-"""Run a feature network on horizontal tiles of a large image, which bounds its memory."""
+"""Run the networks on horizontal strips of a large image, which bounds their memory."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,9 +20,36 @@ logger = logging.getLogger(__name__)
 # 64 hidden channels, the network needs about 2 kB per pixel.
 WHOLE_PIXELS, _TILE_PIXELS = 2**19, 2**18
 
+# The boundary detector and the fusion network need less memory per pixel. Their receptive field is wider than
+# this overlap in rows, but the pixels beyond it have almost no weight.
+_DETECTOR_PIXELS, _DETECTOR_OVERLAP = 2**21, 96
+
 _ALIGNMENT = 32  # Tiles start at multiples of this many rows, so that strided layers sample the same rows.
 _OVERLAPS = (32, 64, 128, 256)  # rows of context that are tried
 _TOLERANCE = 1e-4  # of a feature, relative to the spread of the learned features
+
+
+class Strip(NamedTuple):
+    """Rows of an image that a network computes at once."""
+
+    rows: slice  # of the result
+    with_context: slice  # of the input
+
+    def crop(self, maps: Tensor) -> Tensor:
+        """Remove the context from the output (B, C, h, W) of a network."""
+        top = self.with_context.start
+        return maps[:, :, self.rows.start - top : self.rows.stop - top]
+
+
+def split_for_detector(shape: tuple[int, int]) -> Iterator[Strip]:
+    """Yield the strips of an image (H, W) for the boundary detector and the fusion network."""
+    height, width = shape
+    n_rows = (
+        height
+        if height * width <= _DETECTOR_PIXELS
+        else _count_rows(width, _DETECTOR_PIXELS, _DETECTOR_OVERLAP)
+    )
+    return _split_rows(height, n_rows, _DETECTOR_OVERLAP)
 
 
 def compute_in_tiles(
@@ -37,17 +65,26 @@ def compute_in_tiles(
     height, width = shape
     n_rows, n_context = height, 0
     if height * width > WHOLE_PIXELS and (overlap := measure_overlap(model)) is not None:
-        n_rows, n_context = max(4 * overlap, _TILE_PIXELS // width // _ALIGNMENT * _ALIGNMENT), overlap
+        n_rows, n_context = _count_rows(width, _TILE_PIXELS, overlap), overlap
     if n_rows >= height and folder is None:
         return compute_rows(slice(0, height))
+    for strip in _split_rows(height, n_rows, n_context):
+        tile = compute_rows(strip.with_context)
+        if strip.rows.start == 0:
+            features = allocate((1, height, width, tile.shape[1]), tile.device, folder=folder).movedim(-1, 1)
+        features[:, :, strip.rows] = strip.crop(tile)
+    return features
+
+
+def _count_rows(width: int, n_pixels: int, overlap: int) -> int:
+    """Return the height of a strip of about `n_pixels`, of which the overlap is a small part."""
+    return max(4 * overlap, n_pixels // width // _ALIGNMENT * _ALIGNMENT)
+
+
+def _split_rows(height: int, n_rows: int, overlap: int) -> Iterator[Strip]:
     for start in range(0, height, n_rows):
         stop = min(start + n_rows, height)
-        top, bottom = max(0, start - n_context), min(height, stop + n_context)
-        tile = compute_rows(slice(top, bottom))
-        if start == 0:
-            features = allocate((1, height, width, tile.shape[1]), tile.device, folder=folder).movedim(-1, 1)
-        features[:, :, start:stop] = tile[:, :, start - top : stop - top]
-    return features
+        yield Strip(slice(start, stop), slice(max(0, start - overlap), min(height, stop + overlap)))
 
 
 @torch.no_grad()

@@ -16,6 +16,7 @@ import numpy as np
 
 from lib.files.marks import mark_of
 from lib.files.reading import Bands, StoredImage, check_bands, must_choose, named_errors, to_channels, turn
+from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import log_once
 
@@ -36,8 +37,9 @@ _DRIVERS = {
     b"\x89P": "PNG",
 }
 
-# TIFF tags: scale, tie points and matrix of the transform, keys of the CRS, and nodata as GDAL writes it.
-_GEO_TAGS = (33550, 33922, 34264, 34735, 42113)
+# TIFF tags: scale, tie points and matrix of the transform, and keys, numbers and texts of the CRS.
+GEO_TAGS = (33550, 33922, 34264, 34735, 34736, 34737)
+NODATA_TAG = 42113  # as GDAL writes it
 ORIENTATION_TAG = 274
 
 
@@ -101,10 +103,12 @@ def read_geotiff(path: Path, *, bands: Bands | None = None) -> GeoImage:
         return GeoImage(pixels, _georeference_of(file))
 
 
-def read_by_gdal(path: Path, bands: Bands | None, tags: "TiffTags", *, whole: bool) -> StoredImage | None:
+def read_by_gdal(
+    path: Path, bands: Bands | None, tags: "TiffTags", *, whole: bool, window: Region | None = None
+) -> StoredImage | None:
     """Read a TIFF file as `lib.files.tiff.read` does; None without a place, nodata or a mask, or rasterio."""
     if find_spec("rasterio") is None:
-        if any(tag in tags for tag in _GEO_TAGS):
+        if any(tag in tags for tag in (*GEO_TAGS, NODATA_TAG)):
             text = (
                 "%s has georeferencing or nodata values, which are ignored in all such files; to use them: %s"
             )
@@ -121,24 +125,41 @@ def read_by_gdal(path: Path, bands: Bands | None, tags: "TiffTags", *, whole: bo
         if not has_place and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
             return None
         if whole and file.colorinterp[0].name != "palette":
-            pixels = np.moveaxis(np.ma.MaskedArray(file.read(), file.read_masks() == 0), 0, -1)
+            part = _to_window(window)
+            pixels = np.ma.MaskedArray(file.read(window=part), file.read_masks(window=part) == 0)
+            pixels = np.moveaxis(pixels, 0, -1)
             stored = StoredImage(pixels, has_opacity="alpha" in flags[0])
         else:
-            stored = _read_picture(file, bands)
+            stored = _read_picture(file, bands, window)
         orientation = None if has_place else tags.valueof(ORIENTATION_TAG)
         return stored._replace(pixels=turn(stored.pixels, orientation))
 
 
-def read_each_band(path: Path) -> Iterator[tuple[int, np.ma.MaskedArray]]:
+def read_pages(path: Path, pages: Sequence[int], window: Region) -> np.ndarray:
+    """Read a window of all bands of some pages of a TIFF file, counted from 0, as stored, (h, w, C)."""
+    parts = []
+    for page in pages:
+        with import_rasterio().open(f"GTIFF_DIR:{page + 1}:{path}", driver="GTiff") as file:
+            parts.append(file.read(window=_to_window(window)))
+    return np.moveaxis(np.concatenate(parts), 0, -1)
+
+
+def read_converted(path: Path, bands: Bands | None, window: Region) -> StoredImage:
+    """Read a window of a TIFF file whose values must be converted to colors, such as a palette or YCbCr."""
+    with _opened(path) as file:
+        return _read_picture(file, bands, window)
+
+
+def read_each_band(path: Path, window: Region | None = None) -> Iterator[tuple[int, np.ma.MaskedArray]]:
     """Yield the number from 1, and the values (H, W), of each band of a TIFF file but opacity.
 
     A band is masked where it holds nodata or is not finite, and where the opacity or the mask of the file is
-    0. Bands named red, green and blue are one colour, which is nodata where all three are. Raises
-    `InputError` if the file cannot be read, or rasterio is missing.
+    0. Bands named red, green and blue are one colour, which is nodata where all three are. `window`
+    selects rows and columns. Raises `InputError` if the file cannot be read, or rasterio is missing.
     """
     with _opened(path) as file:
         data, colors, _ = _roles(file)
-        values, is_empty = _read(file, data)
+        values, is_empty = _read(file, data, window)
     if colors:
         is_color = np.isin(data, colors)
         is_nodata = is_empty[..., is_color].all(axis=2, keepdims=True)
@@ -212,7 +233,7 @@ def to_label_geotiff(
     missing.
     """
     rasterio = import_rasterio()
-    dtype = np.min_scalar_type(int(labels.max()) + 1)
+    dtype = choose_label_type(int(labels.max()) + 1)
     nodata = np.iinfo(dtype).max
     profile = {"driver": "GTiff", "count": 1, "dtype": dtype.name, "nodata": nodata, "compress": "deflate"}
     place = {"crs": georeference.crs, "transform": rasterio.Affine(*georeference.transform)}
@@ -222,6 +243,11 @@ def to_label_geotiff(
             file.update_tags(TIFFTAG_SOFTWARE=mark_of(labels), TIFFTAG_IMAGEDESCRIPTION=description)
             file.write(np.where(labels < 0, nodata, labels.astype(dtype)), 1)
         return memory.read()
+
+
+def choose_label_type(n_labels: int) -> np.dtype:
+    """Return the smallest unsigned type that holds the labels, and nodata as its largest number."""
+    return np.min_scalar_type(n_labels)
 
 
 def import_rasterio() -> ModuleType:
@@ -262,14 +288,14 @@ def _roles(file: "DatasetReader") -> tuple[list[int], list[int], int | None]:
     return [band for band in file.indexes if band != opacity], colors if len(colors) == 3 else [], opacity
 
 
-def _read_picture(file: "DatasetReader", bands: Bands | None) -> StoredImage:
+def _read_picture(file: "DatasetReader", bands: Bands | None, window: Region | None = None) -> StoredImage:
     """Read grey or colours as `read_geotiff` does, and their opacity."""
     check_bands(bands, file.count)
     data, colors, opacity = _roles(file)
     chosen = to_channels(bands) if bands else colors or data
     if len(chosen) not in (1, 3):
         raise must_choose(file.count)
-    values, is_empty = _read(file, chosen)
+    values, is_empty = _read(file, chosen, window)
     is_masked = is_empty.all(axis=2, keepdims=True) | ~np.isfinite(values).all(axis=2, keepdims=True)
     # Where only some bands hold nodata, that value must not widen their range, unless it is a pure color.
     if values.dtype != np.uint8 and (file.nodata != 0 or (bands and list(chosen) != colors)):
@@ -284,19 +310,26 @@ def _read_picture(file: "DatasetReader", bands: Bands | None) -> StoredImage:
             palette[index] = color[:3]
         values = palette[values[..., 0]]
     elif bands is None and opacity:
-        values = np.concatenate([values, file.read(opacity)[..., None]], axis=2)
+        values = np.concatenate([values, file.read(opacity, window=_to_window(window))[..., None]], axis=2)
     pixels = np.ma.MaskedArray(values, np.broadcast_to(is_masked, values.shape))
     has_opacity = bands is None and opacity is not None
     return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors)
 
 
-def _read(file: "DatasetReader", bands: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
+def _read(
+    file: "DatasetReader", bands: Sequence[int], window: Region | None
+) -> tuple[np.ndarray, np.ndarray]:
     """Read bands (H, W, C), and where each holds nodata, or is not finite or transparent."""
-    values = np.moveaxis(file.read(bands), 0, -1)
+    part = _to_window(window)
+    values = np.moveaxis(file.read(bands, window=part), 0, -1)
     is_empty = ~np.isfinite(values)
     _, _, opacity = _roles(file)
     if opacity not in bands:
-        is_empty |= np.moveaxis(file.read_masks(bands), 0, -1) == 0
+        is_empty |= np.moveaxis(file.read_masks(bands, window=part), 0, -1) == 0
         if opacity:  # GDAL ignores it beside nodata
-            is_empty |= file.read(opacity)[..., None] == 0
+            is_empty |= file.read(opacity, window=part)[..., None] == 0
     return values, is_empty
+
+
+def _to_window(region: Region | None) -> tuple[tuple[int, int], ...] | None:
+    return None if region is None else tuple((each.start, each.stop) for each in region)

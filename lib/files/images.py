@@ -15,6 +15,7 @@ from lib.preprocessing.contrast import measure_contrast
 from lib.preprocessing.image import Array, own_copy, to_channels_last
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import ValueRange, check_value_range, show_image
+from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
@@ -40,10 +41,10 @@ class ImageReader(NamedTuple):
         check_value_range(self.value_range)
         check_bands(self.bands)
 
-    def read(self, path: Path) -> RawImage:
-        """Read the stored values of the selected bands. `value_range` is for `scale_image`."""
+    def read(self, path: Path, window: Region | None = None) -> RawImage:
+        """Read the stored values of the selected bands, or a `window` of a TIFF file that `has_windows`."""
         with named_errors(path, "image"):
-            return to_raw_image(_read_picture(path, self.bands), str(path), bands=self.bands)
+            return to_raw_image(_read_picture(path, self.bands, window), str(path), bands=self.bands)
 
     def described(self) -> dict[str, str]:
         """Return the settings as text by name, to compare runs."""
@@ -76,7 +77,7 @@ def read_image(
     return show_image(image, value_range)
 
 
-def read_mask(path: Path, *, image: Path | None = None) -> np.ndarray:
+def read_mask(path: Path, window: Region | None = None, *, image: Path | None = None) -> np.ndarray:
     """Read an image as a mask, (H, W) bool: True where a pixel is neither black, transparent nor NaN.
 
     Pixels of less than half the largest opacity count as transparent. Formats such as JPEG do not keep black:
@@ -84,7 +85,7 @@ def read_mask(path: Path, *, image: Path | None = None) -> np.ndarray:
     in a TIFF file are outside. The mask is laid over its `image`, see `lay_over`.
     """
     with named_errors(path, "mask"):
-        colors, opacity, picture = _read_marks(path)
+        colors, opacity, picture = _read_marks(path, window)
         is_inside = colors != 0
         if picture.is_lossy:
             is_bright = colors > (picture.white or top_of(colors)) // 2
@@ -100,14 +101,14 @@ def read_brightness(path: Path) -> np.ndarray:
         return colors.mean(axis=2) * opacity
 
 
-def _read_marks(path: Path) -> tuple[np.ndarray, np.ndarray, StoredImage]:
+def _read_marks(path: Path, window: Region | None = None) -> tuple[np.ndarray, np.ndarray, StoredImage]:
     """Read what is drawn for another image: colours, 0 without data, opacity (H, W), and the whole file."""
-    picture = _read_picture(path)
+    picture = _read_picture(path, window=window)
     colors, opacity = _split(picture.pixels)
     if picture.is_inverted:
         colors = (picture.white or top_of(colors)) - colors
     colors = np.nan_to_num(np.ma.filled(colors, 0))
-    return colors, np.ones(colors.shape[:2]) if opacity is None else opacity[..., 0], picture
+    return colors, np.broadcast_to(1.0, colors.shape[:2]) if opacity is None else opacity[..., 0], picture
 
 
 def read_image_shape(path: Path) -> tuple[int, int]:
@@ -128,6 +129,14 @@ def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
         return turn(pixels, orientation)
     warn_if_turned(image, file)
     return pixels
+
+
+def has_grid_of(file: Path, image: Path) -> bool:
+    """Return True if a file can be read by the windows of an image; raise `InputError` if it is offset."""
+    if not (tiff.has_windows(file) and read_image_shape(file) == read_image_shape(image)):
+        return False
+    check_same_place(image, file)
+    return True
 
 
 def warn_if_turned(image: Path, file: Path) -> None:
@@ -242,21 +251,23 @@ def resize_image(image_rgb: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
     return np.asarray(Image.fromarray(image_rgb).resize(shape[::-1], Image.Resampling.BILINEAR))
 
 
-def read_stored(path: Path, bands: Bands | None = None, *, whole: bool = False) -> StoredImage:
+def read_stored(
+    path: Path, bands: Bands | None = None, *, whole: bool = False, window: Region | None = None
+) -> StoredImage:
     """Read an image file with the reader of its kind; errors do not name it.
 
     By default, the pixels are grey or colours, and an opacity if there are 2 or 4 channels; if `whole`, they
-    are all bands.
+    are all bands. `window` is only for a TIFF file that `has_windows`.
     """
-    stored = tiff.read(path, bands, whole=whole) if is_tiff(path) else pillow.read(path, bands)
+    stored = tiff.read(path, bands, whole=whole, window=window) if is_tiff(path) else pillow.read(path, bands)
     if stored.pixels.dtype.kind == "c":
         raise InputError("has complex pixels; convert it to their amplitude")
     return stored
 
 
-def _read_picture(path: Path, bands: Bands | None = None) -> StoredImage:
+def _read_picture(path: Path, bands: Bands | None = None, window: Region | None = None) -> StoredImage:
     """Read grey or colours in 8 bits or more."""
-    stored = read_stored(path, bands)
+    stored = read_stored(path, bands, window=window)
     pixels, white = stored.pixels, stored.white
     if pixels.dtype == np.int8:
         pixels = pixels.view(np.uint8)

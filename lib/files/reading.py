@@ -58,7 +58,8 @@ def named_errors(path: Path, kind: str) -> Iterator[None]:
             raise InputError(f"{path} is a video; give it with `video`") from error
         if Path(path).suffix.lower() in (".heic", ".heif"):
             raise InputError(f"{path} is a HEIC image, which is not supported; save it as JPEG") from error
-        raise InputError(f"{path} is not a readable {kind} ({error or type(error).__name__})") from error
+        reason = error.__cause__ if "previous exception" in str(error) else error  # as rasterio reports it
+        raise InputError(f"{path} is not a readable {kind} ({reason or type(error).__name__})") from error
 
 
 def is_tiff(path: Path) -> bool:

@@ -2,14 +2,32 @@
 
 import logging
 import math
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from lib.files import pillow
-from lib.files.geotiff import ORIENTATION_TAG, read_by_gdal, read_georeference
-from lib.files.reading import Bands, StoredImage, must_choose, opacity_of, turn
+from lib.files.geotiff import (
+    NODATA_TAG,
+    ORIENTATION_TAG,
+    read_by_gdal,
+    read_converted,
+    read_georeference,
+    read_pages,
+)
+from lib.files.reading import (
+    Bands,
+    StoredImage,
+    check_bands,
+    is_tiff,
+    must_choose,
+    named_errors,
+    opacity_of,
+    turn,
+)
+from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
@@ -21,14 +39,15 @@ logger = logging.getLogger(__name__)
 # A program that reads files of strangers sets it, beside Pillow's own limit for other formats.
 max_pixels = math.inf
 
-NODATA_TAG = 42113  # as GDAL writes it
 
-
-def read(path: Path, bands: Bands | None = None, *, whole: bool = False) -> StoredImage:
+def read(
+    path: Path, bands: Bands | None = None, *, whole: bool = False, window: Region | None = None
+) -> StoredImage:
     """Read grey or colours of a TIFF file, or all of its bands if `whole`; upright, unless it has a place.
 
     Pages of one size count as bands, such as the channels of a microscope. GDAL reads files with a place,
-    nodata or a mask, and Pillow those that it turns into colours, such as palettes.
+    nodata or a mask, and Pillow those that it turns into colours, such as palettes. If the file
+    `has_windows`, `window` selects rows and columns, which GDAL reads.
     """
     from tifffile import PHOTOMETRIC, TiffFile  # takes time to load
 
@@ -54,9 +73,14 @@ def read(path: Path, bands: Bands | None = None, *, whole: bool = False) -> Stor
             text = "%s has %d pages; reading %s, and likewise in other such files"
             log_once(logger, "several pages", text, path, n_pages, read)
 
-        stored = None if is_stack else read_by_gdal(path, bands, page.tags, whole=whole)
+        stored = None if is_stack else read_by_gdal(path, bands, page.tags, whole=whole, window=window)
         if stored is None:
-            pixels = _read_bands(page, alike if is_stack else [series], is_stack=is_stack)
+            if window is None:
+                pixels = _read_bands(page, alike if is_stack else [series], is_stack=is_stack)
+            elif _is_plain(page):
+                pixels, bands = _read_window(path, alike if is_stack else [], bands, window)
+            else:
+                return read_converted(path, bands, window)
             if pixels is None:
                 return pillow.read(path, bands)  # which is upright
             if whole and nodata is not None:  # without GDAL
@@ -71,6 +95,18 @@ def read(path: Path, bands: Bands | None = None, *, whole: bool = False) -> Stor
         white = None if page.photometric == PHOTOMETRIC.PALETTE else _white_of(page)
         is_lossy = any(word in repr(page.compression) for word in ("JPEG", "JP2000", "WEBP"))
         return stored._replace(white=white, is_inverted=page.photometric == 0, is_lossy=is_lossy)
+
+
+def has_windows(path: Path) -> bool:
+    """Return True if parts of a file can be read on their own, which needs an upright TIFF and rasterio."""
+    from tifffile import TiffFile  # takes time to load
+
+    if not is_tiff(path) or find_spec("rasterio") is None:
+        return False
+    with named_errors(path, "image"), TiffFile(path) as tiff:
+        series = tiff.series[0]
+        is_unusual = series.is_truncated or series.is_multifile or _has_rows_as_pages(series)
+        return not is_unusual and read_header(path)[1] in (None, 1)
 
 
 def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
@@ -98,16 +134,36 @@ def _has_rows_as_pages(series: "TiffPageSeries") -> bool:
     return is_unnamed and math.prod(further) == 1 and 2 * n_bands < min(height, width)
 
 
+def _is_plain(page: "TiffPage") -> bool:
+    """Return False for what must be converted to colors: palettes, CMYK, YCbCr, and single bits."""
+    from tifffile import PHOTOMETRIC
+
+    has_values = page.photometric in (PHOTOMETRIC.RGB, PHOTOMETRIC.MINISBLACK, PHOTOMETRIC.MINISWHITE)
+    return (
+        has_values and page.dtype is not None and page.bitspersample > 1 and page.axes in ("YX", "YXS", "SYX")
+    )
+
+
+def _read_window(
+    path: Path, stack: "list[TiffPageSeries]", bands: Bands | None, window: Region
+) -> tuple[np.ndarray, Bands | None]:
+    """Read a window of the first page, or of the needed pages of a stack; also return `bands` among these."""
+    pages = [page.index for series in stack for page in series if page is not None] or [0]
+    if stack and bands is not None:
+        check_bands(bands, len(pages))
+        pages, bands = [pages[band - 1] for band in bands], tuple(range(1, len(bands) + 1))
+    return read_pages(path, pages, window), bands
+
+
 def _read_bands(page: "TiffPage", series: "list[TiffPageSeries]", *, is_stack: bool) -> np.ndarray | None:
     """Read all bands, (H, W, C), of the first page, or of all pages of `series`, with tifffile.
 
-    Returns None for what Pillow converts: palettes, CMYK, YCbCr, and single bits.
+    Returns None for what Pillow converts.
     """
     from tifffile import PHOTOMETRIC
 
     is_rgb = page.photometric == PHOTOMETRIC.RGB
-    is_plain = is_rgb or page.photometric in (PHOTOMETRIC.MINISBLACK, PHOTOMETRIC.MINISWHITE)
-    if not is_plain or page.dtype is None or page.bitspersample == 1 or page.axes not in ("YX", "YXS", "SYX"):
+    if not _is_plain(page):
         return None
     try:
         if _has_rows_as_pages(series[0]):

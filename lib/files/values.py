@@ -11,6 +11,7 @@ import numpy as np
 
 from lib.files.images import read_stored
 from lib.files.reading import named_errors
+from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, need
 
 ARRAY_SUFFIXES = (".npy", ".npz", ".mat", ".h5", ".hdf5", ".exr")
@@ -31,17 +32,18 @@ def split_array_name(source: str) -> tuple[str, str | None]:
     return (path, name) if name and is_path and not os.path.exists(source) else (source, None)
 
 
-def read_values(path: Path, name: str | None = None) -> np.ndarray:
+def read_values(path: Path, name: str | None = None, *, window: Region | None = None) -> np.ndarray:
     """Read measurements of pixels, (H, W, C) float32, upright, and NaN where there is none.
 
     The file is an image, or holds an array (H, W) or (H, W, C), also with leading axes of length 1; see
     `read_array` for `name`. It marks pixels without a measurement by NaN, nodata, a mask or an alpha of 0.
-    The alpha channel of a gray image is not returned. Raises `InputError` if the file cannot be read.
+    The alpha channel of a gray image is not returned. `window` is only for a TIFF file that `has_windows`.
+    Raises `InputError` if the file cannot be read.
     """
     if path.suffix.lower() in ARRAY_SUFFIXES:
         return to_measurements(read_array(path, name), path)
     with named_errors(path, "image"):
-        stored = read_stored(path, whole=True)
+        stored = read_stored(path, whole=True, window=window)
     values = to_measurements(stored.pixels, path)
     if stored.has_opacity:
         values[values[..., -1] == 0, :-1] = np.nan

@@ -3,6 +3,7 @@
 import glob
 import itertools
 import logging
+import math
 import mimetypes
 import os
 from collections import Counter
@@ -43,6 +44,7 @@ logger = logging.getLogger(__name__)
 _ENDINGS = {*ARRAY_SUFFIXES, *VECTOR_SUFFIXES, *itertools.chain.from_iterable(OUTPUT_SUFFIXES.values())}
 
 RESULT_FILE, RESULT_FOLDER = "results.png", "results"  # overlays without --out
+_MAX_PNG_PIXELS = 2**26  # A PNG file is written at once, which takes 2 GB at this size.
 
 # Returns the flow or other extra channels of each image.
 FindExtras = Callable[[Sequence[Path]], "Sequence[FlowOfFrame | FlowOfImage | ChannelFiles]"]
@@ -58,6 +60,12 @@ class ImageJob(NamedTuple):
     within: "Sequence[Label]" = ()  # objects whose boundaries no superpixel crosses
     focus: "Sequence[Label]" = ()  # focus maps
     points: "Sequence[tuple[float, float]]" = ()  # (x, y) on objects in focus, instead of `focus`
+
+    @property
+    def overlay(self) -> Path:
+        """The path of the overlay, which every job has."""
+        assert self.files.overlay is not None
+        return self.files.overlay
 
 
 def plan_jobs(
@@ -110,6 +118,8 @@ def plan_jobs(
         if any(map(is_tiff, roots)):
             import_rasterio()
     jobs = _create_jobs(_name_images(roots), templates, options, find_extras)
+    if options.spixel_size is not None and templates["overlay"] != options.out:  # The format is our choice.
+        jobs = [_prefer_tiff(job) for job in jobs]
     _check_outputs(jobs, coco_file, [Path(place) for place in places if Path(place).is_file()])
     return jobs, folders, coco_file
 
@@ -133,6 +143,20 @@ def _create_jobs(
         known = objects.get(file, ()), in_focus.get(file, ())
         jobs.append(ImageJob(file, OutputFiles(**files), masks.get(file), channels, *known, options.points))
     return jobs
+
+
+def _prefer_tiff(job: ImageJob) -> ImageJob:
+    """Return a job whose overlay is a TIFF file if its image is too large for PNG."""
+    if count_pixels(job.image) <= _MAX_PNG_PIXELS:
+        return job
+    return job._replace(files=job.files._replace(overlay=job.overlay.with_suffix(".tif")))
+
+
+def count_pixels(image: Path) -> int:
+    """Return the number of pixels of an image file, or 0 if it cannot be read, which is reported later."""
+    with suppress(InputError):
+        return math.prod(read_image_shape(image))
+    return 0
 
 
 def _option_of(kind: str) -> str:

@@ -13,6 +13,7 @@ class RunOptions:
     """Options that images and videos share."""
 
     nspix: int = 200  # requested number of superpixels; with `levels`, the largest of them
+    spixel_size: float | None = None  # mean width of a superpixel in pixels, instead of `nspix`
     levels: Sequence[int] = ()  # numbers of superpixels of a hierarchy, in ascending order
     within: Sequence[str] = ()  # sources of mask constraints; see `lib.files.places`
     focus: Sequence[str] = ()  # sources of focus maps
@@ -39,6 +40,7 @@ class ImageOptions(RunOptions):
     enforce_connectivity: bool = True
     exact_nspix: bool = False
     skip_existing: bool = False
+    scheduler: str | None = None  # address of the Dask cluster for images in tiles
     out_of_core: bool | Literal["auto"] | None = None  # True keeps the features in a file next to the overlay
 
 
@@ -56,4 +58,6 @@ def describe_counts(options: RunOptions, n_measured: int | str) -> str:
     """Describe the numbers of superpixels for the log."""
     if options.levels:
         return f"levels of {', '.join(map(str, options.levels))} superpixels"
+    if options.spixel_size is not None:
+        return f"{n_measured} superpixels of width {options.spixel_size:g}"
     return f"{options.nspix} superpixels requested, {n_measured} measured"

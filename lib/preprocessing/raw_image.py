@@ -49,7 +49,7 @@ class RawImage:
         return replace(self, has_data=None, opacity=opacity.astype(np.float32))
 
     def crop(self, window: tuple[slice, slice]) -> RawImage:
-        """Return a copy of a part of the image."""
+        """Return a view of a part of the image."""
         arrays = {"colors": self.colors, "has_data": self.has_data, "opacity": self.opacity}
-        parts = {name: values[window].copy() for name, values in arrays.items() if values is not None}
+        parts = {name: values[window] for name, values in arrays.items() if values is not None}
         return replace(self, **parts)

@@ -1,13 +1,33 @@
-"""Memory that the C library keeps for reuse."""
+"""Memory that the C library keeps for reuse, and the limit of this process."""
 
 import ctypes
 import sys
 
 import numpy as np
 
+from lib.runtime.errors import InputError
+
 _mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if sys.platform == "linux" else None
 _TRIM_THRESHOLD, _MMAP_MAX = -1, -4  # parameters of `mallopt`, as numbered in glibc's malloc.h
 _BLOCK_BYTES = 31 * 2**20  # glibc never grows its heap for a block of 32 MiB or more
+_ALWAYS_FITS = 2**30  # bytes
+
+
+def check_memory(n_bytes: float, task: str, advice: str) -> None:
+    """Raise an InputError if a task needs more memory than this process can get."""
+    if n_bytes < _ALWAYS_FITS:
+        return
+    from distributed.system import memory_limit  # It takes time to load, and knows the limits of containers.
+
+    limit = memory_limit()
+    if sys.platform != "win32":
+        import resource
+
+        address_space, _ = resource.getrlimit(resource.RLIMIT_AS)
+        limit = min(limit, address_space) if address_space > 0 else limit
+    if n_bytes > limit:
+        needed = f"{task} needs about {n_bytes / 1e9:.0f} GB of memory"
+        raise InputError(f"{needed}, but the limit is {limit / 1e9:.0f} GB; {advice}")
 
 
 def keep_freed_memory(n_bytes: int = 2**31 - 1) -> None:

@@ -9,7 +9,6 @@ import torch
 
 import lib
 from lib.encoding import tiling
-from lib.networks import detector
 from lib.postprocessing.merge_tree import merge_graph
 from ssn_superpixels import InputError, Segmenter, Tracker
 
@@ -54,10 +53,21 @@ def test_thumbnails(shape):
     assert load("fast_flow")(image, 4, flow=flow).n_measured == 4
 
 
-def test_a_large_image_is_tiled_and_downsampled_for_the_detector(monkeypatch, tmp_path):
+@pytest.mark.parametrize("name", ["fast", "fast_flow"])
+def test_strips_of_a_large_image_give_the_maps_of_the_whole_image(monkeypatch, name):
+    image, flow, _ = make_scene((900, 72))
+    segmenter = Segmenter.from_checkpoint(name, reduce=1)
+    picture = segmenter.prepare(image, flow=flow)
+    whole = segmenter.encode(picture, 50)
+    monkeypatch.setattr(tiling, "_DETECTOR_PIXELS", 0)
+    in_strips = segmenter.encode(picture, 50)
+    assert 0 < np.abs(in_strips.contours - whole.contours).max() < 0.01
+    assert (in_strips.features - whole.features).abs().max() < 0.05 * whole.features.std()
+
+
+def test_a_large_image_is_tiled_for_the_feature_network(monkeypatch, tmp_path):
     monkeypatch.setattr(tiling, "WHOLE_PIXELS", 0)
     monkeypatch.setattr(tiling, "_TILE_PIXELS", 0)
-    monkeypatch.setattr(detector, "_MAX_PIXELS", 150**2)
     assert best_iou(load("fast_flow", reduce=1)(IMAGE, 8, flow=FLOW, features_dir=tmp_path).labels) > 0.88
 
 

@@ -1,0 +1,173 @@
+"""Segment a large image file in tiles, and write its outputs."""
+
+import math
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import cache, partial
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+
+from lib.datasets.channels import ChannelFiles
+from lib.datasets.label_maps import LabelMapFile
+from lib.files.atomic import atomic_path
+from lib.files.geotiff import read_each_band
+from lib.files.images import ImageReader, has_grid_of, read_image_shape, read_mask
+from lib.files.tiff import has_windows
+from lib.inference.jobs import ImageJob
+from lib.inference.known_objects import read_inside
+from lib.inference.options import ImageOptions
+from lib.inference.tile_grid import assemble, plan_tiles, whole
+from lib.inference.tiles import Source, TiledImage, measure_tiles, segment_tiles
+from lib.outputs.annotations import check_cvat_count
+from lib.outputs.geopackage import bands_of
+from lib.outputs.tiled_files import TiledResult, write_tiled_labels, write_tiled_overlay, write_tiled_polygons
+from lib.outputs.writing import MAX_PNG_LABEL, OutputFiles, write_outputs
+from lib.preprocessing.contrast import join_contrasts
+from lib.preprocessing.scaling import scale_image
+from lib.runtime.defaults import Region
+from lib.runtime.errors import InputError
+from lib.runtime.memory import check_memory
+from lib.runtime.scheduling import Scheduler, open_scheduler
+from lib.runtime.signals import stop_flag
+from lib.runtime.threads import count_threads
+from lib.segmenter import Segmenter
+from lib.superpixels import Superpixels
+
+_TIFF_SUFFIXES = (".tif", ".tiff")
+_INPUT_BYTES, _OUTPUT_BYTES = 12, 30  # per pixel, to read a whole file, and to write the whole outputs
+
+
+def segment_large_image(
+    segmenter: Segmenter, options: ImageOptions, reader: ImageReader, job: ImageJob
+) -> int:
+    """Segment an image in tiles, write all of its outputs or none, and return the number of superpixels."""
+    assert options.spixel_size is not None
+    shape, others = read_image_shape(job.image), _find_whole_outputs(job.files, options)
+    _check_whole_outputs(others, job.image, shape, options.spixel_size)
+    n_threads = count_threads(segmenter.device, 0, 1 if options.compile else options.batchsize)
+    with (
+        ExitStack() as files,
+        stop_flag.raises_at_once(),
+        open_scheduler(options.scheduler, n_threads) as scheduler,
+    ):
+        result = _segment(segmenter, job, reader, options.spixel_size, scheduler)
+        writers: dict[str, Callable[[Scheduler, Path], None]] = {
+            "labels": partial(write_tiled_labels, result, options.model_name),
+            "overlay": partial(write_tiled_overlay, result, options.style, options.spixel_size),
+            "outlines": partial(write_tiled_polygons, result, job.files.outlines),
+        }
+        for kind, write in writers.items():
+            path = getattr(job.files, kind)
+            if path is not None and path not in others.paths:
+                write(scheduler, files.enter_context(atomic_path(path)))
+        if others.paths:
+            labels, image_rgb = assemble(whole(shape), result.tiles), result.plan_showing(whole(shape))()
+            regions = Superpixels(labels, image_rgb, result.n_spixels)
+            write_outputs(
+                regions, others, style=options.style, image=job.image, model_name=options.model_name
+            )
+    return result.n_spixels
+
+
+def _segment(
+    segmenter: Segmenter, job: ImageJob, reader: ImageReader, spixel_size: float, scheduler: Scheduler
+) -> TiledResult:
+    shape = read_image_shape(job.image)
+    tiles = plan_tiles(shape, spixel_size)
+    image, bands = _open_image(job.image, reader, shape)
+    sources = TiledImage(image, _open_mask(job, shape), _open_extra(job, shape), reader.value_range)
+    contrasts = scheduler.compute(measure_tiles(sources, tiles), "reading")
+    if all(each is None for each in contrasts):
+        raise InputError(f"{job.image} has no pixel to segment, because all are nodata or outside the mask")
+    contrast = join_contrasts(contrasts)
+    # The messages about the range would otherwise appear only in the logs of a cluster.
+    scale_image(replace(image(whole((1, 1)))(), contrast=contrast), value_range=reader.value_range)
+    results = scheduler.compute(
+        segment_tiles(segmenter, sources, tiles, contrasts, spixel_size), "segmenting"
+    )
+    firsts = accumulate((each.n_spixels for each in results), initial=0)
+    numbered = [replace(each, first=first) for each, first in zip(results, firsts, strict=False)]
+    return TiledResult(job.image, shape, numbered, image, bands, contrast, reader.value_range)
+
+
+def _find_whole_outputs(files: OutputFiles, options: ImageOptions) -> OutputFiles:
+    """Return the files that are written from the whole label map. Simplified outlines must share borders."""
+    by_window = {"overlay": _TIFF_SUFFIXES, "labels": _TIFF_SUFFIXES}
+    if not options.style.tolerance:
+        by_window["outlines"] = (".gpkg",)
+    paths = {kind: path for kind, path in files._asdict().items() if path is not None}
+    return files._replace(
+        **{kind: None for kind, path in paths.items() if path.suffix.lower() in by_window.get(kind, ())}
+    )
+
+
+def _check_whole_outputs(files: OutputFiles, image: Path, shape: tuple[int, int], spixel_size: float) -> None:
+    """Reject the outputs that would fail after all tiles are segmented."""
+    if not files.paths:
+        return
+    advice = "write the overlay and the labels as .tif, and the outlines as .gpkg without `simplify`"
+    check_memory(_OUTPUT_BYTES * math.prod(shape), f"writing {files.paths[0]} for {image}", advice)
+    n_spixels = round(math.prod(shape) / spixel_size**2)
+    if files.labels and files.labels.suffix.lower() == ".png" and n_spixels > MAX_PNG_LABEL:
+        text = f"{files.labels}: PNG cannot hold {n_spixels} superpixels; use a name that ends in .tif"
+        raise InputError(text, parameter="save_labels")
+    if files.annotations and files.annotations.suffix.lower() == ".zip":
+        check_cvat_count(n_spixels)
+
+
+def _open_image(file: Path, reader: ImageReader, shape: tuple[int, int]) -> tuple[Source, Source]:
+    """Return the sources of an image, and of its bands for statistics."""
+    if has_windows(file):
+        file = file.absolute()
+        return _by_window(partial(reader.read, file)), _by_window(partial(read_each_band, file))
+    _check_whole_input(file, shape)
+    read_bands = cache(lambda: list(bands_of(file)))  # Only a GeoPackage needs them.
+    bands = _in_memory(lambda region: [(band, values[region]) for band, values in read_bands()])
+    return _in_memory(reader.read(file).crop), bands
+
+
+def _open_mask(job: ImageJob, shape: tuple[int, int]) -> Source | None:
+    if job.mask is None:
+        return None
+    if (
+        len(job.mask) == 1
+        and isinstance(job.mask[0], LabelMapFile)
+        and has_grid_of(job.mask[0].file, job.image)
+    ):
+        return _by_window(partial(read_mask, job.mask[0].file.absolute()))
+    _check_whole_input(f"the mask of {job.image}", shape)
+    return _in_memory(read_inside(job.mask, shape, job.image).__getitem__)
+
+
+def _open_extra(job: ImageJob, shape: tuple[int, int]) -> Source | None:
+    extra = job.extra
+    if not isinstance(extra, ChannelFiles):
+        return None
+    if extra.has_windows():
+        absolute = replace(
+            extra, image=job.image.absolute(), sources=[file.absolute() for file in extra.files]
+        )
+        return _by_window(absolute.read_window)
+    _check_whole_input(f"the extra channels of {job.image}", shape)
+    return _in_memory(extra.read(shape).__getitem__)
+
+
+def _check_whole_input(name: Path | str, shape: tuple[int, int]) -> None:
+    advice = "with rasterio, TIFF files on the grid of the image are read by window"
+    check_memory(_INPUT_BYTES * math.prod(shape), f"reading {name}", advice)
+
+
+def _by_window(read: Callable[[Region], Any]) -> Source:
+    """Return a source whose tasks read their regions from a file."""
+    return lambda region: partial(read, region)
+
+
+def _in_memory(crop: Callable[[Region], Any]) -> Source:
+    """Return a source whose tasks get views of an array, so that a cluster receives only these."""
+    return lambda region: partial(_identity, crop(region))
+
+
+def _identity(value: Any) -> Any:
+    return value
