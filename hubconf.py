@@ -4,21 +4,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-# `torch.hub` adds this folder in front, and removes it after the call. Worker processes that start anew, by
-# spawn or forkserver, import `lib` by the path that they get from here.
+from ssn_superpixels import Segmenter, shipped_weights
+from ssn_superpixels.lib.runtime.defaults import DEFAULT_MODEL
+
+# `torch.hub` adds this folder in front, and removes it after the call. Worker processes that are started by
+# spawn or forkserver import `ssn_superpixels` from the path that they inherit.
 _FOLDER = str(Path(__file__).resolve().parent)
 if _FOLDER not in sys.path[1:]:
     sys.path.append(_FOLDER)
-
-try:
-    from lib.files.weights import shipped_weights
-    from lib.inference import Segmenter
-    from lib.runtime.defaults import DEFAULT_MODEL
-except ImportError as error:
-    raise ImportError(
-        f"{error}. If your program has its own module `lib` or `model`, it shadows ours: install this "
-        "repository with `pip install .`, and import `ssn_superpixels`"
-    ) from error
 
 dependencies = ["torch", "numpy", "scipy", "skimage", "PIL", "tifffile", "shapely", "filelock", "lazy_loader"]
 

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import lib
 from lib.runtime.notices import logged
 
 HOLES_LABEL = "A depth of 0 is a missing measurement"  # of the checkbox that sets `extra_missing`
@@ -27,7 +28,7 @@ class _Collector(logging.Handler):
 @contextmanager
 def collect_warnings() -> Iterator[list[str]]:
     """Collect the warnings that the library logs in a block, including those that it logs only once."""
-    collector, logger = _Collector(), logging.getLogger("lib")
+    collector, logger = _Collector(), logging.getLogger(lib.__name__)
     logged.clear()  # Each upload needs its own warnings.
     logger.addHandler(collector)
     try:

@@ -11,11 +11,30 @@
 
 `build_models.py` builds each kind of model from the parts in `networks/`, and `losses.py` has the losses.
 `legacy/` serves earlier checkpoints. The other packages handle files, training, evaluation and options.
+`runtime/importing.py` makes all of them modules of `ssn_superpixels`.
 `lib.load_model`, and the other names in `__init__.pyi`, are loaded when they are first used.
 """
 
+from pathlib import Path
+
 import lazy_loader
 
-from lib.legacy import names  # makes moved modules importable
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+def _belongs_to_package() -> bool:
+    """Return False if `ssn_superpixels` is missing or another copy, in which case `lib` stays on its own."""
+    try:
+        import ssn_superpixels
+    except ModuleNotFoundError:
+        return False
+    return Path(ssn_superpixels.__file__).parent.samefile(Path(__file__).parent.parent)
+
+
+if __name__ == "lib" and _belongs_to_package():  # A script of the clone imports the short name.
+    from ssn_superpixels.lib.runtime.importing import alias_short_names
+
+    alias_short_names()
+else:
+    # This makes moved modules importable. It is relative, because a clone does not prefix imports yet.
+    from .legacy import names
+
+    __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -1,8 +1,10 @@
-"""The wheel works where the checkout is not importable; versions and requirements agree."""
+"""Installations work where the clone is not importable; versions and requirements agree."""
 
 import importlib.metadata
 import json
 import os
+import pickle
+import py_compile
 import re
 import shutil
 import subprocess
@@ -79,31 +81,84 @@ def test_installed_command(site, tmp_path):
     assert (tmp_path / "overlays" / "a.png").is_file()
     lines = run_apart([*program, "--save_labels", "cat.h5"], tmp_path, site)  # the demo image
     assert "200 superpixels requested, 200 measured" in lines[-1]
-    text = " ".join(run_apart([*program, "--help_all"], tmp_path, site))
+    text = " ".join(run_apart(["-m", command.module, "--help_all"], tmp_path, site))
     assert {"--base_model_weights", "--comp_model_weights", "--extra", "--optflow_data"} <= set(text.split())
 
 
-@pytest.mark.integration
-def test_an_editable_installation_follows_edits_of_the_clone(tmp_path):
-    clone, site = tmp_path / "clone", tmp_path / "site"
-    shutil.copytree(
-        REPO_ROOT, clone, ignore=shutil.ignore_patterns(".git", ".venv", ".tox", "*cache*", "log*")
-    )
+@pytest.fixture(scope="module")
+def editable(tmp_path_factory):
+    """A clone with an edit that prints a line, and a folder with the files of its editable installation."""
+    folder = tmp_path_factory.mktemp("editable")
+    clone, site = folder / "José's clone", folder / "site"
+    skipped = shutil.ignore_patterns(".git", ".venv", ".tox", "*cache*", "log*", "docs", "tests")
+    shutil.copytree(REPO_ROOT, clone, ignore=skipped)
     (wheel,) = run_apart(["-c", "import hatchling.build as b; print(b.build_editable('..'))"], clone)
-    zipfile.ZipFile(tmp_path / wheel).extractall(site)
+    zipfile.ZipFile(folder / wheel).extractall(site)
     with (clone / "lib/postprocessing/merge_cost.py").open("a") as file:
         file.write("print('edited')")
-    (command,) = importlib.metadata.Distribution.at(next(site.glob("*.dist-info"))).entry_points
-    program = f"import site; site.addsitedir({str(site)!r}); from {command.module} import {command.attr}"
-    lines = run_apart(["-c", f"{program}; {command.attr}()", "--nspix=20", "--out=a.png"], tmp_path)
+    return site
+
+
+@pytest.mark.integration
+def test_an_editable_installation_adds_one_module(editable):
+    (metadata,) = editable.glob("*.dist-info")
+    assert {*editable.iterdir()} == {metadata, editable / "ssn_superpixels.py"}
+    assert (editable / "ssn_superpixels.py").read_bytes().isascii()
+    assert ".pth" not in (metadata / "RECORD").read_text()
+
+
+@pytest.mark.integration
+def test_an_editable_installation_follows_edits_next_to_modules_of_the_user(editable, tmp_path):
+    for name in ("lib", "model", "inference_base_model"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('This module belongs to the user.')")
+    lines = run_apart(["-m", "ssn_superpixels.segment", "--nspix=20", "--out=a.png"], tmp_path, editable)
     assert lines.count("edited") == 1
     assert (tmp_path / "a.png").is_file()
 
 
 @pytest.mark.integration
-def test_torch_hub(tmp_path):
+@pytest.mark.parametrize("installation", ["site", "editable"])
+def test_an_installation_unpickles_a_segmenter_of_the_clone(installation, request, tmp_path):
+    """A worker of a cluster has the package, but not the import path of the program."""
+    segmenter = ssn_superpixels.Segmenter.from_checkpoint(ssn_superpixels.shipped_weights("small"))
+    (tmp_path / "task.pickle").write_bytes(pickle.dumps((segmenter, make_quadrants()[0])))
+    program = """
+import pathlib, pickle
+segmenter, image = pickle.loads(pathlib.Path("task.pickle").read_bytes())
+print(segmenter(image, 12).n_measured)
+"""
+    assert run_apart(["-c", program], tmp_path, request.getfixturevalue(installation))[-1] == "12"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("first", ["lib.slic", "model"])
+def test_short_names_are_aliases_in_any_order(first):
     program = f"""
-import torch
+import {first} as first
+import model, lib.slic, lib.weights
+import ssn_superpixels.model, ssn_superpixels.lib.files.weights
+assert model is ssn_superpixels.model
+assert lib.weights is ssn_superpixels.lib.files.weights
+print(first.__name__)
+"""
+    assert run_apart(["-c", program], REPO_ROOT) == [f"ssn_superpixels.{first}"]
+
+
+def test_the_bytecode_of_an_unchanged_file_is_not_used(tmp_path):
+    """Tools such as `compileall` write bytecode that imports the short names."""
+    shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(REPO_ROOT / "ssn_superpixels.py", tmp_path)
+    (tmp_path / "lib/own.py").write_text("import lib\n")
+    py_compile.compile(str(tmp_path / "lib/own.py"))
+    program = "import sys, ssn_superpixels.lib.own; print('lib' in sys.modules)"
+    assert run_apart(["-c", program], tmp_path) == ["False"]
+
+
+@pytest.mark.integration
+def test_torch_hub(tmp_path):
+    (tmp_path / "model.py").write_text("")  # a module of the user
+    program = f"""
+import model, torch
 import numpy as np
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context

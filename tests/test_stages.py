@@ -25,7 +25,6 @@ ENTRANCES = {
     ("segmenter", "lib.files.weights"),
     ("build_models", "lib.files.weights"),
 }
-ENTRANCES.add(("__init__", "lib.legacy"))  # It makes the modules of earlier versions importable.
 
 
 def imported_modules(path):

@@ -221,7 +221,7 @@ def run(main: Callable[[], object]) -> NoReturn:
     except (InputError, OSError) as error:
         status = _report(str(error) or type(error).__name__, 2)
     except ImportError as error:
-        if (error.name or "").partition(".")[0] in ("lib", "model"):
+        if (error.name or "").partition(".")[0] in ("lib", "model", "ssn_superpixels"):
             raise
         requirements = REPO_ROOT / "requirements.txt"  # only in a checkout
         needed = f"-r {requirements}" if requirements.exists() else error.name

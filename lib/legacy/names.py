@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from lib.segmenter import Segmenter
     from lib.superpixels import Superpixels
 
-_PACKAGE = __name__.removesuffix(".legacy.names")  # "ssn_superpixels.lib" where it is installed
+_PACKAGE = __name__.removesuffix(".legacy.names")
 
 _MOVED = {
     "checkpoint": "files.weights",

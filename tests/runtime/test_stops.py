@@ -54,7 +54,7 @@ def test_a_signal_to_all_processes_saves_a_training_that_resumes(
 ):
     monkeypatch.chdir(tmp_path)
     caplog.set_level(logging.INFO)
-    logger, handler = logging.getLogger("lib.training"), StopAll(int(number))
+    logger, handler = logging.getLogger("ssn_superpixels.lib.training"), StopAll(int(number))
     logger.addHandler(handler)
     try:
         with pytest.raises(SystemExit) as caught:

@@ -1,0 +1,99 @@
+"""Import the files of a clone as modules of the package `ssn_superpixels`.
+
+The files import each other by short names such as `lib` and `model`, which other projects use too. They are
+therefore compiled with the name of the package in front of these imports. A wheel contains the result, and a
+clone produces it on the fly. A function thus has the same `__module__` in every installation, so any worker
+process that has the package can unpickle it. For the scripts of a clone, the short names are aliases.
+
+The build hook runs this file on its own, so it imports only the standard library.
+"""
+
+import re
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import decode_source, find_spec
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+PACKAGE = "ssn_superpixels"
+# The modules of the package besides `lib`. `segment` is the command `ssn-superpixels`.
+MODULES = ("model", "inference_base_model", "inference_optflow_composite_model", "segment")
+
+_ROOT = Path(__file__).resolve().parents[2]
+# Imports from these modules, also in examples of docstrings, and of `lib` itself.
+_IMPORT = re.compile(rf"^(\s*(?:>>> )?from )(?=(?:lib|{'|'.join(MODULES)})(?:\.\w+)* import )", re.MULTILINE)
+_IMPORT_LIB = re.compile(r"^( *)(?=import lib$)", re.MULTILINE)
+
+
+def prefix_imports(source: str) -> str:
+    """Put the name of the package in front of the short names that a module imports."""
+    source = _IMPORT.sub(rf"\1{PACKAGE}.", source)
+    return _IMPORT_LIB.sub(rf"\1from {PACKAGE} ", source)
+
+
+def import_from_clone() -> None:
+    """Apply `prefix_imports` to all modules of the package that are imported from now on."""
+    sys.meta_path.insert(0, _PrefixingFinder())
+
+
+def alias_short_names() -> None:
+    """Make `lib` and `model` other names for the modules of the package, so that no class exists twice."""
+    sys.meta_path.insert(0, _AliasFinder())
+    # Python is still running `lib/__init__.py`, and also `model.py` if a program imported that file first.
+    # An import returns whatever `sys.modules` contains when the file ends.
+    sys.modules["lib"] = import_module(f"{PACKAGE}.lib")
+    if _is_our_model(getattr(sys.modules.get("model"), "__spec__", None)):
+        sys.modules["model"] = import_module(f"{PACKAGE}.model")
+
+
+class _PrefixingFinder(MetaPathFinder):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not fullname.startswith(f"{PACKAGE}."):
+            return None
+        spec = PathFinder.find_spec(fullname, path)
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _PrefixingLoader(fullname, spec.loader.path)
+        return spec
+
+
+class _PrefixingLoader(SourceFileLoader):
+    """Compile a file with prefixed imports, and cache its bytecode apart from that of the unchanged file."""
+
+    def source_to_code(self, data: bytes, path: str) -> CodeType:  # type: ignore[override]
+        return compile(prefix_imports(decode_source(data)), path, "exec", dont_inherit=True)
+
+    def get_data(self, path: str) -> bytes:
+        return super().get_data(_rename_bytecode(path))
+
+    def set_data(self, path: str, data: Any, **options: Any) -> None:
+        super().set_data(_rename_bytecode(path), data, **options)
+
+
+class _AliasFinder(MetaPathFinder, Loader):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname == "model":  # A program may have its own module of this name.
+            is_alias = _is_our_model(PathFinder.find_spec(fullname))
+        else:
+            is_alias = fullname.startswith("lib.") and find_spec(f"{PACKAGE}.{fullname}") is not None
+        return ModuleSpec(fullname, self) if is_alias else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(f"{PACKAGE}.{module.__name__}")
+
+
+def _rename_bytecode(path: str) -> str:
+    return re.sub(r"\.pyc$", ".prefixed.pyc", path)
+
+
+def _is_our_model(spec: ModuleSpec | None) -> bool:
+    if spec is None or spec.origin is None:
+        return False
+    return Path(spec.origin).resolve() == _ROOT / "model.py"
