@@ -1,4 +1,4 @@
-"""The visualization on the demo page: objects in translucent colors, their names, and the clicks."""
+"""The visualization on the demo page: objects in translucent colors, the current name, and the clicks."""
 
 import unicodedata
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ def resize_view(image_rgb: np.ndarray, view: View) -> Image.Image:
 
 
 def draw_objects(image_rgb: np.ndarray, objects: np.ndarray, marks: Marks, view: View) -> Image.Image:
-    """Return a view of an image in which each object of a map (H, W) has its color, outline and name."""
+    """Return a view of an image with the objects of a map (H, W) in their colors, and the current name."""
     labels = np.asarray(
         Image.fromarray(objects[view.pixels]).resize(view.shown_size, Image.Resampling.NEAREST)
     )
@@ -35,16 +35,17 @@ def draw_objects(image_rgb: np.ndarray, objects: np.ndarray, marks: Marks, view:
     colors = Image.fromarray(np.array([ImageColor.getrgb(color) for color in palette], np.uint8)[labels])
     shown = resize_view(image_rgb, view)
     shown.paste(colors, mask=Image.fromarray(np.uint8(255 * opacity)))
-    for number, name in enumerate(marks.names):
-        text = unicodedata.normalize("NFC", name)  # Pillow may misplace separate accents.
+    if marks.name in marks.names:  # The names of all objects would hide small neighbors.
+        number = marks.names.index(marks.name)
+        text = unicodedata.normalize("NFC", marks.name)  # Pillow may misplace separate accents.
         if find_font(text, _FONT_SIZE) is None:  # The page lists the names in the same order.
             text = f"#{number + 1}"
-        _draw_name(shown, text, labels == number, palette[number], name == marks.name)
+        _draw_name(shown, text, labels == number, palette[number])
     return shown
 
 
-def _draw_name(shown: Image.Image, name: str, mask: np.ndarray, color: str, is_current: bool) -> None:
-    """Draw a name above the largest component of a mask; the current object's gets a white frame."""
+def _draw_name(shown: Image.Image, name: str, mask: np.ndarray, color: str) -> None:
+    """Draw a name above the largest component of a mask."""
     if not mask.any():
         return
     components, _ = label(mask)
@@ -54,9 +55,7 @@ def _draw_name(shown: Image.Image, name: str, mask: np.ndarray, color: str, is_c
     font, draw = find_font(name, _FONT_SIZE), ImageDraw.Draw(shown)
     width, height = draw.textlength(name, font) + 2 * _PADDING, _FONT_SIZE + 2 * _PADDING
     x, y = max(0, min(center - width / 2, shown.width - width)), max(0, top - height)
-    draw.rounded_rectangle(
-        (x, y, x + width, y + height), _PADDING, color, "white" if is_current else color, 3
-    )
+    draw.rounded_rectangle((x, y, x + width, y + height), _PADDING, color, "white", 3)
     draw.text((x + width / 2, y + height / 2), name, "black", font, anchor="mm")
 
 

@@ -14,10 +14,11 @@ CAT, *CLIP = [str(REPO_ROOT / "demo" / name) for name in ("cat.jpg", "clip/00000
 EXAMPLES = {"Cat": [CAT, None, RGB], "Moving gravel": [*CLIP, FLOW]}  # The image, second file and input.
 LIFETIME = 3600  # seconds until uploads, results and the state of a visitor are deleted.
 
-# Gradio only maps clicks correctly if the visualization is not enlarged beyond its 1000 pixels.
+# `events.js` only maps clicks correctly if the visualization is not enlarged beyond its 1000 pixels.
 STYLE = """
 .result img { max-width: 1000px; max-height: clamp(360px, 100vh - 220px, 1000px); }
-.result img { margin: auto; cursor: crosshair; }
+.result img { margin: auto; }
+.result img, .source img { cursor: crosshair; }
 .upload .icon-wrap { display: none; }
 .upload .wrap { font-size: 13px; }
 .warning textarea { font-size: 13px; background: rgb(255 170 0 / 20%); }
@@ -26,11 +27,15 @@ STYLE = """
 
 _OVERLAYS = [("Boundaries", "boundaries"), ("Mean colors", "mean_colors"), ("Label colors", "label_colors")]
 _TITLE = """## Superpixels and interactive segmentation
-Click an object to select it. Positive clicks add areas, and negative clicks remove them. \
-Zoom in on small objects. A focus click gives an object more superpixels."""
-_TRAINING = """To adapt the model, save images with their masks, labelme or COCO files in a folder `data`:
+Click an object to select it. A right click or a Shift-click is negative, and removes an area. \
+**N** starts a new object, and **Z** undoes. Zoom in on small objects. \
+A focus click gives an area more superpixels. Changed settings apply from the next object on."""
+_TRAINING = """Label every object in an image, because training treats the rest as background. \
+Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
 
-`python train_base_model.py --data_root data --recipe adapt --out_dir log_data`"""
+`python train_base_model.py --data_root data --recipe adapt --out_dir log_data`
+
+To use the adapted model here, upload `log_data/best_model.pth` under *Model and settings*."""
 
 
 class Widgets:
@@ -40,7 +45,9 @@ class Widgets:
         gr.set_static_paths([CAT, *CLIP])  # The examples are served without copies.
         self.visitor = gr.State(Visitor(), time_to_live=LIFETIME)
         self.revision = gr.State(0)  # A change of this number redraws the result.
-        self.time = gr.Number(None, visible=False)  # The browser sends the time of each edit in its place.
+        # `events.js` finds widgets by their IDs. It fills in `event`, and presses `mark` to send a click.
+        self.event = gr.JSON(visible=False)
+        self.mark = gr.Button(visible="hidden", elem_id="mark")
         gr.Markdown(_TITLE)
         with gr.Row():
             with gr.Column(scale=1, min_width=250):
@@ -52,7 +59,7 @@ class Widgets:
         self.uploads = self.image, self.second, self.weights
 
     def _add_inputs(self, gr: Any) -> None:
-        self.image = gr.Image(CAT, label="Image", height=190)
+        self.image = gr.Image(CAT, label="Image", height=190, elem_classes="source")
         self.second = gr.File(label="Depth map or next frame (optional)", height=110, elem_classes="upload")
         self.channels = gr.Radio(INPUTS, value=RGB, label="Input", info="Switch to compare with RGB alone.")
         self.count = gr.Slider(10, 2000, 200, step=10, label="Superpixels")
@@ -67,19 +74,21 @@ class Widgets:
             )
 
     def _add_canvas(self, gr: Any) -> None:
-        self.mode = gr.Radio(MODES, value=CUT_OUT, label="Click mode", container=False)
+        self.mode = gr.Radio(MODES, value=CUT_OUT, label="Click mode", container=False, elem_id="set_mode")
         with gr.Row():
-            self.new_object = gr.Button("New object", size="md", min_width=120)
-            self.undo = gr.Button("Undo", size="md", min_width=120)
-            self.clear = gr.Button("Clear", size="md", min_width=120)
-            self.zoom_out = gr.Button("Zoom out", size="md", min_width=120)
+            self.new_object = gr.Button("New object", size="md", min_width=120, elem_id="new_object")
+            self.undo = gr.Button("Undo", size="md", min_width=120, elem_id="undo")
+            self.clear = gr.Button("Clear", size="md", min_width=120, elem_id="clear")
+            self.zoom_out = gr.Button("Zoom out", size="md", min_width=120, elem_id="zoom_out")
         # Without buttons and a label, nothing lies over the image that could take a click.
         self.picture = gr.Image(show_label=False, interactive=False, buttons=[], elem_classes="result")
 
     def _add_outputs(self, gr: Any) -> None:
         name = Marks().name
-        self.current = gr.Dropdown([name], value=name, label="Object", filterable=False)
-        self.name = gr.Textbox(name, label="Name", info='"cat 1" and "cat 2" share a category.', max_lines=1)
+        self.current = gr.Dropdown([name], value=name, label="Object", filterable=False, elem_id="choose")
+        self.name = gr.Textbox(
+            name, label="Name", info='"cat 1" and "cat 2" share a category.', max_lines=1, elem_id="rename"
+        )
         self.kind = gr.Dropdown(list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False)
         self.download = gr.DownloadButton("Download", variant="primary", size="md", interactive=False)
         self.text = gr.Textbox(label="Result", interactive=False)

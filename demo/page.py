@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import lib
-from demo.clicks import FOCUS, Marks, View, add_click
+from demo.clicks import Marks, View, add_click
 from demo.commands import build_command
-from demo.downloads import CUTOUT, FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
+from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
 from demo.layout import DEPTH, FLOW, RGB, Widgets
 from demo.notices import reword_for_page
 from demo.segmenting import (
@@ -51,7 +51,9 @@ class Page:
         """Apply an edit to the marks of a visitor, and update the widgets whose state has changed."""
         widgets, visitor, upload = self.widgets, values[self.widgets.visitor], values[self.widgets.image]
         before = visitor.marks
-        visitor.apply(edit, upload and upload["path"], values[widgets.time])
+        visitor.choose_download(values[widgets.kind])
+        event = values[widgets.event]
+        visitor.apply(edit, upload and upload["path"], event and event["order"])
         marks = visitor.marks
         changes = {widgets.visitor: visitor, widgets.revision: values[widgets.revision] + 1}
         if marks.mode != before.mode or marks.mode != values[widgets.mode]:
@@ -63,22 +65,29 @@ class Page:
             changes[widgets.current] = self.gr.update(choices=names, value=marks.name)
         if marks.clicks != before.clicks:
             kinds = list(FORMATS if marks.names else SUPERPIXELS)
-            changes[widgets.kind] = self.gr.update(
-                choices=kinds, value=follow_clicks(values[widgets.kind], marks)
-            )
+            changes[widgets.kind] = self.gr.update(choices=kinds, value=visitor.download_kind)
         return changes
 
-    def mark(self, values: Values, index: Sequence[int], is_on_result: bool) -> Values:
-        """Add a click at (x, y) of the uploaded image or of the visualization."""
-        (x, y), upload, picture = index, values[self.widgets.image], values[self.widgets.picture]
-        if upload is None or (is_on_result and picture is None):
+    def mark(self, values: Values) -> Values:
+        """Add a click on the uploaded image or on the visualization."""
+        widgets, click = self.widgets, values[self.widgets.event]
+        upload, picture, settings = (
+            values[widgets.image],
+            values[widgets.picture],
+            values[widgets.visitor].shown,
+        )
+        x, y, is_negative, is_on_result = (click[key] for key in ("x", "y", "is_negative", "is_on_result"))
+        is_segmented = upload is not None and settings is not None and settings.image == upload["path"]
+        if not is_segmented or (is_on_result and picture is None):
             return self.edit(values, lambda marks: marks)
         if is_on_result:  # The visualization on the screen may be older than the last zoom.
             view = View(*map(int, Path(picture["path"]).stem.split("_")))
             x, y = view.from_shown(x, y)
         else:
             view = View(0, 0, *lib.read_image_shape(Path(upload["path"])))
-        return self.edit(values, lambda marks: add_click(marks, x, y, view))
+        return self.edit(
+            values, lambda marks: add_click(marks, x, y, view, settings, is_negative=is_negative)
+        )
 
     def choose_input(self, second: dict | None) -> str:
         """Return the input that a new second file suggests."""
@@ -101,6 +110,7 @@ class Page:
             if not is_same_count:
                 yield {widgets.level: self.gr.update(maximum=settings.n_spixels, value=settings.n_spixels)}
             visitor.shown = settings
+            visitor.typed_paths |= self._typed_paths(values, settings)
             yield self._show(values, settings, marks, output, regions) | self._show_warnings(warnings)
         except (InputError, MemoryError, RuntimeError) as error:  # PyTorch reports no memory as RuntimeError.
             reason = reword_for_page(str(error))
@@ -120,10 +130,10 @@ class Page:
 
     def _show(self, values: Values, settings: Settings, marks: Marks, output: Output, regions: Any) -> Values:
         """Return the visualization, the download and the texts for the superpixels of an image."""
-        widgets, typed = self.widgets, self._typed_paths(values, settings)
+        widgets, typed = self.widgets, values[self.widgets.visitor].typed_paths
         objects = None
         if output.kind not in SUPERPIXELS:
-            objects = self.find_objects(settings, marks, regions.labels.shape)
+            objects = self.find_objects(marks, regions.labels.shape)
         elif output.level < settings.n_spixels:
             regions = regions.at(output.level)
         picture, file = present(
@@ -203,14 +213,6 @@ def present(
     picture = file.with_name(f"{'_'.join(map(str, view))}.jpg")  # A click finds its view in this name.
     shown.save(picture, quality=95, subsampling=0)
     return picture, file
-
-
-def follow_clicks(kind: str, marks: Marks) -> str:
-    """Return the kind of download that shows the effect of the last click, preferably the current `kind`."""
-    shows_objects = bool(marks.names) and marks.clicks[-1].kind != FOCUS
-    if shows_objects:
-        return CUTOUT if kind in SUPERPIXELS else kind
-    return kind if kind in SUPERPIXELS else OVERLAY
 
 
 def read_field(field: Any, values: Values, highest: float | None = None) -> Any:

@@ -22,19 +22,9 @@ OFFLINE = {"HF_HUB_OFFLINE": "1", "GRADIO_ANALYTICS_ENABLED": "False", "no_proxy
 OFFLINE["GRADIO_RUN_HISTORY"] = "False"  # The history offers to store results on huggingface.co.
 # The content security policy: a visitor's browser may only load files of this page.
 OWN_FILES = b"default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:"
-# This runs in the browser, and replaces the first input of an edit with the current time.
-SEND_TIME = "(_, ...values) => [performance.now(), ...values]"
+EVENTS = Path(__file__).with_name("events.js")
 # A depth map or a next frame belongs to one image. The browser removes it as soon as the image is replaced.
 CLEAR_SECOND_FILE = f"() => [null, {RGB!r}]"
-# While the next visualization loads, the browser reports its size as 0, and Gradio then discards clicks on
-# it. This script makes the image element keep the size of the last visualization until then.
-KEEP_SIZE = """() => document.addEventListener("load", ({target}) => {
-    if (!target.matches(".result img")) return;
-    for (const side of ["naturalWidth", "naturalHeight"]) {
-        delete target[side];
-        Object.defineProperty(target, side, {value: target[side], configurable: true});
-    }
-}, true)"""
 
 
 def build_app(args: Namespace, folder: Path) -> Any:
@@ -44,7 +34,7 @@ def build_app(args: Namespace, folder: Path) -> Any:
     with gr.Blocks(title="Superpixels", fill_width=True, delete_cache=(600, LIFETIME)) as app:
         widgets = Widgets(gr)
         page = Page(gr, widgets, args, folder, app.upload_file_set)
-        app.load(None, js=KEEP_SIZE)
+        app.load(None, js=EVENTS.read_text(encoding="utf-8"))
         connect_edits(gr, widgets, page)
         # An example brings its own second file, and does not trigger `input`.
         widgets.image.input(None, None, [widgets.second, widgets.channels], js=CLEAR_SECOND_FILE)
@@ -78,36 +68,36 @@ def build_app(args: Namespace, folder: Path) -> Any:
 
 def connect_edits(gr: Any, widgets: Widgets, page: Page) -> None:
     """Connect the clicks, buttons and fields that edit the marks of a visitor."""
-    inputs = [widgets.time, widgets.visitor, widgets.revision, widgets.image, widgets.picture, widgets.kind]
+    inputs = [widgets.event, widgets.visitor, widgets.revision, widgets.image, widgets.picture, widgets.kind]
     inputs += [widgets.mode, widgets.current, widgets.name]
     outputs = [widgets.visitor, widgets.revision, widgets.kind, widgets.mode, widgets.current, widgets.name]
     # By default, Gradio drops an event while an earlier one is pending. Edits share one queue instead.
     options = {"trigger_mode": "multiple", "concurrency_id": "edits", "concurrency_limit": 1}
-    options |= {"js": SEND_TIME, "preprocess": False, "show_progress": "hidden"}
+    options |= {"preprocess": False, "show_progress": "hidden"}
 
-    def mark(click: gr.SelectData, *given: Any) -> Values:
-        is_on_result = click.target.elem_classes == widgets.picture.elem_classes  # The target is a copy.
-        return page.mark(dict(zip(inputs, given, strict=True)), click.index, is_on_result)
+    def listen(name: str, trigger: Any, handler: Callable[[Values], Values]) -> None:
+        """Call a handler with the event that `events.js` has recorded for the widget with the ID `name`."""
 
-    def connect(api_name: str, triggers: list[Any], edit: Callable[[Marks, Values], Marks]) -> None:
         def handle(*given: Any) -> Values:
-            values = dict(zip(inputs, given, strict=True))
-            return page.edit(values, lambda marks: edit(marks, values))
+            return handler(dict(zip(inputs, given, strict=True)))
 
-        gr.on(triggers, handle, inputs, outputs, api_name=api_name, **options)
+        fill_in_event = f"(_, ...values) => [window.takeEvent?.({name!r}), ...values]"
+        trigger(handle, inputs, outputs, api_name=name, js=fill_in_event, **options)
 
-    gr.on([widgets.image.select, widgets.picture.select], mark, inputs, outputs, **options)
-    connect("open_image", [widgets.image.change], lambda marks, _: marks)
-    connect("new_object", [widgets.new_object.click], lambda marks, _: marks.new_object())
-    connect("undo", [widgets.undo.click], lambda marks, _: marks.undo())
-    connect("clear", [widgets.clear.click], lambda marks, _: marks.clear())
-    connect("zoom_out", [widgets.zoom_out.click], lambda marks, _: marks._replace(zoom=None))
-    connect("set_mode", [widgets.mode.input], lambda marks, values: marks._replace(mode=values[widgets.mode]))
+    def connect(name: str, trigger: Any, edit: Callable[[Marks, Values], Marks]) -> None:
+        listen(name, trigger, lambda values: page.edit(values, lambda marks: edit(marks, values)))
+
+    listen("mark", widgets.mark.click, page.mark)
+    connect("open_image", widgets.image.change, lambda marks, _: marks)
+    connect("new_object", widgets.new_object.click, lambda marks, _: marks.new_object())
+    connect("undo", widgets.undo.click, lambda marks, _: marks.undo())
+    connect("clear", widgets.clear.click, lambda marks, _: marks.clear())
+    connect("zoom_out", widgets.zoom_out.click, lambda marks, _: marks._replace(zoom=None))
+    connect("set_mode", widgets.mode.input, lambda marks, values: marks._replace(mode=values[widgets.mode]))
     connect(
-        "choose", [widgets.current.input], lambda marks, values: marks._replace(name=values[widgets.current])
+        "choose", widgets.current.input, lambda marks, values: marks._replace(name=values[widgets.current])
     )
-    renames = [widgets.name.submit, widgets.name.blur]
-    connect("rename", renames, lambda marks, values: marks.rename(values[widgets.name]))
+    connect("rename", widgets.name.blur, lambda marks, values: marks.rename(values[widgets.name]))
 
 
 def restrict_to_own_files(app: Any) -> Any:

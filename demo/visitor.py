@@ -4,7 +4,8 @@ from bisect import bisect
 from collections.abc import Callable
 from typing import NamedTuple
 
-from demo.clicks import Marks
+from demo.clicks import FOCUS, Marks
+from demo.downloads import CUTOUT, OVERLAY, SUPERPIXELS
 from demo.segmenting import Settings
 
 Edit = Callable[[Marks], Marks]
@@ -13,7 +14,7 @@ _N_REORDERED = 100  # A late event can move ahead of at most this many others.
 
 
 class _Event(NamedTuple):
-    time: float
+    order: int
     file: str | None
     edit: Edit
     before: Marks
@@ -23,7 +24,7 @@ class Visitor:
     """The marks of a visitor, which edits change in the order in which they were made.
 
     The browser sends every click and button press as a separate request, and requests can overtake each
-    other. Each one therefore carries the time of the browser, and a late one is inserted in its place.
+    other. Each one therefore carries its number from the browser, and a late one is inserted in its place.
 
     Attributes
     ----------
@@ -31,21 +32,38 @@ class Visitor:
         The result of all edits.
     shown : Settings or None
         The settings of the superpixels on the screen.
+    typed_paths : dict
+        The path of each input in a command. An object may need an upload that has since been replaced.
     """
 
     def __init__(self) -> None:
         self.marks = Marks()
         self.shown: Settings | None = None
+        self.typed_paths: dict[str, str] = {}
+        self._object_kind, self._superpixel_kind = CUTOUT, OVERLAY
         self._events: list[_Event] = []
 
-    def apply(self, edit: Edit, file: str | None, time: float | None = None) -> None:
-        """Apply an edit that was made while the image `file` was open. Without a `time`, it comes last."""
-        times = [event.time for event in self._events]
-        time = max(times, default=0) if time is None else time
-        position = bisect(times, time)
+    @property
+    def download_kind(self) -> str:
+        """The kind of download that shows the effect of the last click, in the format last chosen for it."""
+        shows_objects = bool(self.marks.names) and self.marks.clicks[-1].kind != FOCUS
+        return self._object_kind if shows_objects else self._superpixel_kind
+
+    def choose_download(self, kind: str) -> None:
+        """Remember a kind of download for later clicks and images."""
+        if kind in SUPERPIXELS:
+            self._superpixel_kind = kind
+        else:
+            self._object_kind = kind
+
+    def apply(self, edit: Edit, file: str | None, order: int | None = None) -> None:
+        """Apply an edit that was made while the image `file` was open. Without an `order`, it comes last."""
+        orders = [event.order for event in self._events]
+        order = max(orders, default=0) if order is None else order
+        position = bisect(orders, order)
         events, later = self._events[:position], self._events[position:]
         marks = later[0].before if later else self.marks
-        for event in (_Event(time, file, edit, marks), *later):
+        for event in (_Event(order, file, edit, marks), *later):
             events.append(event._replace(before=marks))
             marks = event.edit(marks.of(event.file))
         self.marks, self._events = marks, events[-_N_REORDERED:]

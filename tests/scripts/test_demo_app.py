@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from demo.commands import NO_COMMAND
 from demo.notices import HOLES_LABEL
 from helpers import make_quadrants, write_geotiff
 from lib import FolderDataset, cli
@@ -197,11 +198,11 @@ class Browser:
         self.expect(self.picture).to_have_attribute("src", re.compile(f"/0_0_{height}_{width}.jpg"))
         self.expect(self.picture).to_have_js_property("complete", True)
 
-    def click(self, x, y):
+    def click(self, x, y, button="left"):
         """Click at fractions of the picture. As for a user, whatever lies on top takes the click."""
         self.picture.scroll_into_view_if_needed()
         box = self.picture.bounding_box()
-        self.page.mouse.click(box["x"] + x * box["width"], box["y"] + y * box["height"])
+        self.page.mouse.click(box["x"] + x * box["width"], box["y"] + y * box["height"], button=button)
 
     def press(self, name):
         self.page.get_by_role("button", name=name, exact=True).click()
@@ -262,6 +263,93 @@ def test_fast_clicks_on_two_touching_objects(page, tmp_path):
     browser.press("Clear")
     browser.wait_for("200 superpixels")
     browser.expect(browser.button).to_have_text(re.compile("overlay.png"))
+    browser.press("Undo")
+    browser.wait_for("200 superpixels, object 1")
+
+
+def test_five_objects_take_at_most_two_mouse_clicks_each(page, tmp_path):
+    """The count includes naming the objects, and choosing and downloading the file."""
+    row, col = np.indices((160, 240))
+    centers = (40, 40), (120, 45), (200, 40), (75, 115), (165, 120)  # (x, y)
+    disks = [np.hypot(row - y, col - x) < 18 for x, y in centers]
+    image_rgb = np.array([(30, 30, 60), (220, 200, 90)], np.uint8)[sum(disks)]
+    browser = Browser(page, 1366, 768)
+    browser.upload(image_rgb, tmp_path / "first.png")
+    page.evaluate("window.nClicks = 0; addEventListener('mousedown', () => nClicks++, true)")
+    page.get_by_label("Name").click()
+    page.keyboard.press("ControlOrMeta+a")
+    page.keyboard.type("zone 1\n")  # Both shortcuts are letters of this name.
+    for x, y in centers:
+        browser.click(x / 240, y / 160)
+        page.keyboard.press("n")
+    browser.wait_for("200 superpixels, zone 1, zone 2, zone 3, zone 4, zone 5")
+    mask = np.asarray(Image.open(browser.download("Objects: mask", "--format mask", tmp_path)))
+    assert page.evaluate("nClicks") <= 2 * len(disks)
+    for number, disk in enumerate(disks, start=1):
+        assert iou(mask == number, disk) > 0.9
+
+    page.get_by_role("button", name="Remove Image").first.click()
+    browser.upload(image_rgb[::-1], tmp_path / "second.png")
+    browser.click(0.5, 0.7)
+    browser.wait_for_command("second.png.*:zone 1' --format mask")
+
+
+def test_negative_clicks_and_keys(page):
+    browser = Browser(page, 1366, 768)
+
+    def wait_for_clicks(*kinds):
+        clicks = "".join(f"--click '{kind}:[^']*' " for kind in kinds)
+        browser.wait_for_command(f"pth {clicks}--format")
+
+    browser.click(0.4, 0.4)
+    browser.click(0.1, 0.1, "right")
+    for number, key in enumerate(("Shift", "Alt", "Control", "Meta")):
+        page.keyboard.down(key)
+        browser.click(0.2 + 0.1 * number, 0.1)
+        page.keyboard.up(key)
+    browser.click(0.7, 0.5)
+    wait_for_clicks("positive", *5 * ["negative"], "positive")
+    page.get_by_label("Name").press("z")  # Keys in a text field are no shortcuts.
+    page.get_by_label("Name").press("Enter")
+    for key in ("z", "Control+z", "Meta+z", "Control+Shift+z", "Alt+z", "Control+n"):
+        page.keyboard.press(key)
+    browser.click(0.7, 0.5)
+    wait_for_clicks("positive", *3 * ["negative"], "positive")
+    browser.expect(page.get_by_label("Result")).to_have_value(re.compile("^200 superpixels, [^,]*$"))
+
+
+def test_events_within_one_frame_keep_their_order(page):
+    """The second event is Safari's Control-click, and the key is N on a Russian keyboard."""
+    browser = Browser(page, 1366, 768)
+    browser.expect(browser.picture).to_have_js_property("naturalWidth", 1000)
+    browser.picture.evaluate("""(image) => {
+        const {x, y} = image.getBoundingClientRect();
+        for (const offset of [200, 300]) {
+            const at = {clientX: x + offset, clientY: y + offset, bubbles: true};
+            for (const type of ["pointerdown", "click"]) image.dispatchEvent(new MouseEvent(type, at));
+            for (const type of ["pointerdown", "contextmenu", "click"])
+                image.dispatchEvent(new MouseEvent(type, {...at, clientX: x + 20, ctrlKey: true}));
+            image.dispatchEvent(new KeyboardEvent("keydown", {key: "\\u0442", code: "KeyN", bubbles: true}));
+        }
+    }""")
+    clicks = (f"--click '{kind}:[0-9,]+:object {n}' " for n in (1, 2) for kind in ("positive", "negative"))
+    browser.wait_for_command(f"pth {''.join(clicks)}--format")
+
+
+def test_finished_objects_stay_when_the_settings_change(page, tmp_path):
+    browser = Browser(page, 1366, 768)
+    browser.click(0.4, 0.4)
+    page.keyboard.press("n")
+    browser.wait_for("200 superpixels, object 1")
+    before = np.asarray(Image.open(browser.download("Objects: mask", "--format mask", tmp_path)))
+    page.get_by_role("button", name="Model and settings").click()
+    page.locator("input[type=file]").nth(2).set_input_files(shipped_weights("fast"))
+    page.get_by_label("number input for Superpixels").fill("50")
+    browser.wait_for("50 superpixels, object 1")
+    browser.click(0.7, 0.5)
+    browser.wait_for("50 superpixels, object 1, object 2")
+    after = np.asarray(Image.open(browser.download("Objects: mask", NO_COMMAND, tmp_path)))
+    np.testing.assert_array_equal(after == 1, before == 1)
 
 
 def test_a_click_arrives_while_the_next_picture_loads(page):
