@@ -16,7 +16,7 @@ LIFETIME = 3600  # seconds until uploads, results and the state of a visitor are
 
 # `events.js` only maps clicks correctly if the visualization is not enlarged beyond its 1000 pixels.
 STYLE = """
-.result img { max-width: 1000px; max-height: clamp(360px, 100vh - 220px, 1000px); }
+.result img { max-width: 1000px; max-height: clamp(360px, 100vh - 245px, 1000px); }
 .result img { margin: auto; }
 .result img, .source img { cursor: crosshair; }
 .upload .icon-wrap { display: none; }
