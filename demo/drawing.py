@@ -2,6 +2,7 @@
 
 import unicodedata
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from PIL import Image, ImageColor, ImageDraw
@@ -9,6 +10,7 @@ from scipy.ndimage import label, maximum_filter, minimum_filter
 
 from demo.clicks import BACKGROUND, CUT_OUT, FOCUS, NOT_THIS, Click, Marks, View
 from lib.outputs.fonts import find_font
+from lib.superpixels import Superpixels
 
 # Steps of the golden angle never repeat a hue, and keep consecutive ones far apart. The first hue is blue.
 _FIRST_HUE, _HUE_STEP = 200, 137.5  # degrees
@@ -16,6 +18,14 @@ _CLICK_COLORS = {CUT_OUT: "#00c853", NOT_THIS: "#d50000", FOCUS: "#2962ff"}
 _OPACITY = 0.45  # The image stays visible under the color of an object.
 # These sizes are in pixels of the visualization, which a phone shows at a third of its width.
 _OUTLINE_WIDTH, _CLICK_RADIUS, _FONT_SIZE, _PADDING = 3, 10, 28, 6
+
+
+def as_segmented(regions: Superpixels) -> Superpixels:
+    """Return superpixels whose image is scaled as it was for the model. Downloads keep the given values."""
+    if regions.hierarchy is None:
+        return regions
+    is_inside = regions.labels[..., None] >= 0
+    return replace(regions, image_rgb=np.where(is_inside, regions.hierarchy.image_rgb, regions.image_rgb))
 
 
 def resize_view(image_rgb: np.ndarray, view: View) -> Image.Image:

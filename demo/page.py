@@ -200,15 +200,16 @@ def present(
     regions: Any, objects: "np.ndarray | None", marks: Marks, output: Output, image_name: str, folder: Path
 ) -> tuple[Path, Path]:
     """Write the visualization and the download. Both show the objects if there are any, else superpixels."""
-    from demo.drawing import draw_clicks, draw_objects, resize_view
+    from demo.drawing import as_segmented, draw_clicks, draw_objects, resize_view
 
     view = marks.zoom or View(0, 0, *regions.labels.shape)
+    scaled = as_segmented(regions)
     if objects is None:
         file = write_superpixels(regions, image_name, output, folder=folder)
-        shown = resize_view(output.style.draw(regions), view)
+        shown = resize_view(output.style.draw(scaled), view)
     else:
         file = write_objects(regions, objects, marks.names, image_name, output.kind, folder=folder)
-        shown = draw_objects(regions.image_rgb, objects, marks, view)
+        shown = draw_objects(scaled.image_rgb, objects, marks, view)
     draw_clicks(shown, marks.clicks, view)
     picture = file.with_name(f"{'_'.join(map(str, view))}.jpg")  # A click finds its view in this name.
     shown.save(picture, quality=95, subsampling=0)

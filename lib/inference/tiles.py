@@ -17,9 +17,9 @@ from dask import delayed
 
 from lib.inference.tile_grid import Tile, TileLabels, assemble, relative_to
 from lib.postprocessing.connectivity import OUTSIDE
-from lib.preprocessing.contrast import Contrast, join_contrasts, measure_contrast
+from lib.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.preprocessing.extra_channels import fill_absent
-from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.raw_image import Contrast, RawImage
 from lib.preprocessing.scaling import ValueRange
 from lib.runtime.defaults import Region
 from lib.segmenter import Segmenter

@@ -29,7 +29,7 @@ from lib.outputs.drawing import boundary_width, draw_mean_colors
 from lib.outputs.geopackage import Polygons, describe_superpixels, write_polygons
 from lib.outputs.writing import OutputStyle, describe_model
 from lib.postprocessing.connectivity import OUTSIDE
-from lib.preprocessing.contrast import Contrast
+from lib.preprocessing.raw_image import Contrast
 from lib.preprocessing.scaling import ValueRange, show_image
 from lib.runtime.defaults import Region
 from lib.runtime.scheduling import Scheduler

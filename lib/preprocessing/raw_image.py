@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import Any, NamedTuple
 
 import numpy as np
 
-if TYPE_CHECKING:
-    from lib.preprocessing.contrast import Contrast
+
+class Contrast(NamedTuple):
+    """Statistics of the valid values of an image or of one band, in the stored units."""
+
+    low: float  # Only isolated pixels lie below `low` or above `high`.
+    high: float
+    lower_quartile: float
+    upper_quartile: float
+    noise: float  # standard deviation
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,5 +58,7 @@ class RawImage:
     def crop(self, window: tuple[slice, slice]) -> RawImage:
         """Return a view of a part of the image."""
         arrays = {"colors": self.colors, "has_data": self.has_data, "opacity": self.opacity}
-        parts = {name: values[window] for name, values in arrays.items() if values is not None}
+        parts: dict[str, Any] = {
+            name: values[window] for name, values in arrays.items() if values is not None
+        }
         return replace(self, **parts)

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import numpy as np
 from scipy.ndimage import distance_transform_edt
 
-from lib.preprocessing.contrast import ORDINARY_SPAN, Contrast, measure_contrast
-from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
+from lib.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
