@@ -39,6 +39,7 @@ N_TIMED_IMAGES = 5
 # The record quotes the section "Protocol" of this page.
 _DOCS = Path(__file__).parents[2] / "docs" / "evaluation.md"
 
+_PROJECT = "ssn_superpixels"  # The key of this project among the versions of a record.
 _PACKAGES = ("torch", "numpy", "scipy", "scikit-image", "pillow", "h5py")
 
 # These options change the scores, but appear nowhere else in the record.
@@ -84,10 +85,18 @@ def make_record(
         "requested": list(n_spixels),
         "metrics": list(metrics),
         "device": str(device),
-        "versions": {"python": platform.python_version(), **{name: version(name) for name in _PACKAGES}},
+        "versions": _list_versions(),
         "protocol": _read_protocol(),
         "options": dict(options),
     }
+
+
+def _list_versions() -> dict[str, str]:
+    """Return the versions of this project, of Python, and of the packages that affect the scores."""
+    from ssn_superpixels import __version__  # A clone has no package metadata.
+
+    packages = {name: version(name) for name in _PACKAGES}
+    return {_PROJECT: __version__, "python": platform.python_version(), **packages}
 
 
 def _read_protocol() -> str:
@@ -177,7 +186,15 @@ def _check_same_run(record: Mapping[str, Any], earlier: Mapping[str, Any], out_d
             message = f"{out_dir} contains another run: {name} {values if len(values) < 200 else 'differs'}; "
             message += "choose another folder, or set `overwrite`"
             raise InputError(message, parameter="out_dir")
-        if name in ours:  # Another version of Python or of a package changes at most the last digits.
+        if name == f"versions.{_PROJECT}":
+            logger.warning(
+                "%s has scores of version %s, and this is version %s, whose superpixels may differ; "
+                "the results mix both versions unless you set `overwrite` instead of `resume`",
+                out_dir,
+                theirs.get(name, "1.11.0 or earlier"),
+                ours[name],
+            )
+        elif name in ours:  # Another version of Python or of a package changes at most the last digits.
             logger.warning(
                 "%s: %s changed from %s to %s; the last digits of the results may differ",
                 out_dir,

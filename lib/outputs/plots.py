@@ -17,6 +17,7 @@ _COLORS = ("#000000", "#d55e00", "#0072b2", "#009e73", "#999999", "#cc79a7", "#5
 _MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*")
 _DASHES = ("-", "--", "-.", ":", (0, (6, 2, 1, 2, 1, 2)), (0, (8, 3)), (0, (3, 1, 1, 1)))
 _LINE = {"markersize": 5, "linewidth": 1.4, "markerfacecolor": "white"}
+_LITERAL = {"parse_math": False}  # Titles hold file names, in which dollar signs do not mark a formula.
 _N_COLUMNS = 4  # of panels
 _DPI = 110
 
@@ -37,12 +38,12 @@ def plot_curves(panels: Mapping[str, Mapping[str, Curve]], *, x_label: str, titl
             color, marker = _COLORS[idx % len(_COLORS)], _MARKERS[idx % len(_MARKERS)]
             style = {"color": color, "marker": marker, "linestyle": _DASHES[idx % len(_DASHES)]}
             (lines[name],) = axes.plot(x, y, label=name, **style, **_LINE)
-        axes.set_title(panel, fontsize=10)
+        axes.set_title(panel, fontsize=10, **_LITERAL)
         axes.set_xlabel(x_label)
         axes.grid(color="0.9")
     legend = {"handlelength": 4, "frameon": False, "ncols": min(len(names), n_columns)}
     figure.legend(lines.values(), lines.keys(), loc="outside lower center", **legend)
-    figure.suptitle(title)
+    figure.suptitle(title, **_LITERAL)
     return figure
 
 
@@ -57,11 +58,11 @@ def draw_sheet(rows: Mapping[str, Mapping[str, np.ndarray]], title: str) -> Figu
         axes.set(xticks=[], yticks=[])
         axes.spines[:].set_visible(False)
     for (name, row), row_places in zip(rows.items(), places, strict=True):
-        row_places[0].set_ylabel(name, fontsize=14)
+        row_places[0].set_ylabel(name, fontsize=14, **_LITERAL)
         for (image_title, image), axes in zip(row.items(), row_places, strict=False):
             axes.imshow(image, interpolation="nearest")
-            axes.set_title(image_title, fontsize=9)
-    figure.suptitle(title)
+            axes.set_title(image_title, fontsize=9, **_LITERAL)
+    figure.suptitle(title, **_LITERAL)
     return figure
 
 
