@@ -87,15 +87,26 @@ class FusionNetwork(nn.Module):
         return self.output_conv(x.relu_())
 
 
+def make_blank_inputs(n_descriptors: int, n_base_features: int, size: int = 64) -> list[Tensor]:
+    """Return zeros on the CPU, in the shapes of the inputs of a fusion network for one square image."""
+    n_channels = n_descriptors, n_base_features + 3, 1, *FusionNetwork.N_RESNET_CHANNELS
+    return [
+        torch.zeros(1, n, size // stride, size // stride, device="cpu")
+        for n, stride in zip(n_channels, INPUT_STRIDES, strict=True)
+    ]
+
+
 @torch.no_grad()
 def copy_with_new_inputs(network: nn.Module, source: nn.Module) -> None:
     """Copy the weights of a fusion network that takes no descriptors, so that `network` has the same output.
 
-    In each layer that takes them, the descriptors must be the first input channels. They get zero weights.
+    In each layer that takes or passes on the descriptors, they must be the first channels. The other output
+    channels get zero weights for them. The descriptors' own channels, as in a batch norm of the input, keep
+    their initial values, so that they can still learn.
     """
     theirs = source.state_dict()
     for name, weight in network.state_dict().items():
-        if weight.shape == theirs[name].shape:
-            weight.copy_(theirs[name])
-        else:
-            weight.zero_()[:, weight.shape[1] - theirs[name].shape[1] :] = theirs[name]
+        n_added = (new - old for new, old in zip(weight.shape, theirs[name].shape, strict=True))
+        known = tuple(slice(n, None) for n in n_added)
+        weight[known[:1]] = 0
+        weight[known] = theirs[name]

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from lib.networks.layers import N_BASE_CHANNELS, without_position
+from lib.networks.layers import without_position
 from lib.preprocessing.network_input import Window
 from lib.runtime.errors import InputError
 
@@ -85,17 +85,19 @@ class RegisteredNetwork(nn.Module):
             raise InputError(f"{name} must return features of shape {expected}, got {tuple(learned.shape)}")
         return torch.cat([learned, x], dim=1)
 
-    @torch.enable_grad()
-    def find_output_weights(self) -> list[Tensor]:
-        """Return the weights of the output layers, whose result passes through no further layer.
 
-        The input of every layer is detached in a copy, so that only the output layers receive a gradient.
-        """
-        probe = copy.deepcopy(self).cpu().eval().requires_grad_(True)
-        probe.zero_grad()
-        for layer in probe.modules():
-            if isinstance(layer, nn.Conv2d | nn.ConvTranspose2d | nn.Linear):
-                layer.register_forward_pre_hook(lambda _, inputs: (inputs[0].detach(), *inputs[1:]))
-        probe(torch.zeros(1, N_BASE_CHANNELS, 64, 64, device="cpu")).sum().backward()
-        pairs = zip(self.parameters(), probe.parameters(), strict=True)
-        return [weight for weight, copied in pairs if copied.grad is not None]
+@torch.enable_grad()
+def find_output_weights(network: nn.Module, *inputs: Tensor) -> list[Tensor]:
+    """Return the weights of the output layers, whose result passes through no further layer.
+
+    A copy of the network runs on `inputs`, on the CPU. The input of each of its layers is detached, so that
+    only the output layers receive a gradient.
+    """
+    probe = copy.deepcopy(network).cpu().eval().requires_grad_(True)
+    probe.zero_grad()
+    for layer in probe.modules():
+        if isinstance(layer, nn.Conv2d | nn.ConvTranspose2d | nn.Linear):
+            layer.register_forward_pre_hook(lambda _, inputs: (inputs[0].detach(), *inputs[1:]))
+    probe(*inputs).sum().backward()
+    pairs = zip(network.parameters(), probe.parameters(), strict=True)
+    return [weight for weight, copied in pairs if copied.grad is not None]

@@ -6,25 +6,26 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
-from lib.networks.registry import RegisteredNetwork
+from lib.networks.layers import N_BASE_CHANNELS
+from lib.networks.registry import RegisteredNetwork, find_output_weights
 from lib.training.recipe import Recipe
 
 _ADAMW_RMS = 0.2  # root mean square of a typical AdamW step at learning rate 1, from reference [2] of `Muon`
 
 
-def build_optimizers(recipe: Recipe, model: nn.Module, rate_factor: float = 1) -> list[torch.optim.Optimizer]:
+def build_optimizers(
+    recipe: Recipe, model: nn.Module, rate_factor: float = 1, *, outputs: Iterable[Tensor] | None = None
+) -> list[torch.optim.Optimizer]:
     """Build optimizers that together train all weights that require a gradient, at a multiple of the rate.
 
     With "muon", `Muon` trains the hidden convolutions, and AdamW all other weights. Batch norm follows a
     hidden convolution, so the size of its weights matters little. The size of the output weights sets the
     sharpness of the superpixels: Muon's steps of constant size would soon saturate the soft assignment.
+    `outputs` are these weights. The default is the output layers of the feature networks in `model`.
     """
     hidden: list[Tensor] = []
     others: list[Tensor] = []
-    outputs = {weight for key, weight in model.named_parameters() if "output_conv." in key}
-    for network in model.modules():
-        if isinstance(network, RegisteredNetwork):
-            outputs.update(network.find_output_weights())
+    outputs = set(_find_feature_outputs(model) if outputs is None else outputs)
     for weight in model.parameters():
         if weight.requires_grad:
             is_hidden = recipe.optimizer == "muon" and weight.ndim > 1 and weight not in outputs
@@ -34,6 +35,15 @@ def build_optimizers(recipe: Recipe, model: nn.Module, rate_factor: float = 1) -
     for optimizer in optimizers:
         optimizer.param_groups[0]["rate_factor"] = rate_factor
     return optimizers
+
+
+def _find_feature_outputs(model: nn.Module) -> list[Tensor]:
+    """Return the output weights of the feature networks. The built-in ones name that layer `output_conv`."""
+    outputs: list[Tensor] = [weight for key, weight in model.named_parameters() if "output_conv." in key]
+    for network in model.modules():
+        if isinstance(network, RegisteredNetwork):
+            outputs += find_output_weights(network, torch.zeros(1, N_BASE_CHANNELS, 64, 64, device="cpu"))
+    return outputs
 
 
 def learning_rate(recipe: Recipe, step: int) -> float:

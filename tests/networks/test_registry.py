@@ -27,7 +27,7 @@ from lib.networks.registry import register_architecture
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
-from lib.training import Recipe
+from lib.training import Recipe, tasks
 from lib.training.optimizers import build_optimizers
 from model import SSNModel
 from scenes import make_scenes, write_scenes
@@ -71,8 +71,23 @@ class Stretched(nn.Sequential):
         return F.interpolate(super().forward(x), x.shape[2:], mode="bilinear")
 
 
+class NormalizedFusion(nn.Module):
+    """A fusion network that normalizes its input, and whose output layer has a name of its own."""
+
+    def __init__(self, n_descriptors, n_base_features, n_features):
+        super().__init__()
+        n_inputs = n_descriptors + n_base_features + 4
+        self.head = nn.Conv2d(4, n_features + 1, 1)
+        self.norm = nn.BatchNorm2d(n_inputs)
+        self.hidden = nn.Conv2d(n_inputs, 4, 3, padding=1)
+
+    def forward(self, descriptors, features, boundary_map, *resnet_features):
+        return self.head(self.hidden(self.norm(torch.cat([descriptors, features, boundary_map], dim=1))))
+
+
 @pytest.fixture(autouse=True)
 def _registered(monkeypatch):
+    monkeypatch.setitem(registry.FUSION_ARCHITECTURES, "normalized", NormalizedFusion)
     for network in (TwoHeads, Normalized, Stretched):
         monkeypatch.setitem(registry.ARCHITECTURES, network.__name__, None)
         del registry.ARCHITECTURES[network.__name__]
@@ -96,6 +111,42 @@ def test_output_layers_are_trained_by_adamw_whatever_their_name():
     muon, _ = build_optimizers(Recipe(), model)
     (hidden,) = muon.param_groups[0]["params"]
     assert hidden is model.feature_extract.network.stem.weight
+
+
+def adapt_normalized(out_dir, n_steps, **options):
+    """Adapt with `NormalizedFusion`, and return the names of the weights that Muon trains."""
+    model, scales, *_ = lib.build_adapted_model(load_model("fast"), fusion_architecture="normalized")
+    recipe = Recipe(n_steps=n_steps, batch_size=1, crop_size=96, precision="fp32")
+    options |= {"train_set": make_scenes("rgb", 1), "validation_sets": {}, "score": "", "n_workers": 0}
+    run = lib.run_training(model, scales, recipe, device=torch.device("cpu"), out_dir=out_dir, **options)
+    hidden = set(run.optimizers[0].param_groups[0]["params"])
+    return {name for name, weight in model.fusion.named_parameters() if weight in hidden}
+
+
+def test_the_output_layer_of_a_fusion_network_needs_no_special_name(tmp_path):
+    assert adapt_normalized(tmp_path, 1) == {"hidden.weight"}
+
+
+def test_a_run_that_trained_the_output_layer_with_muon_resumes(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:  # Version 1.11 recognized the layer only by its name.
+        patch.setattr(tasks, "find_output_weights", lambda *_: [])
+        adapt_normalized(tmp_path, 1)
+    assert adapt_normalized(tmp_path, 2, resume=tmp_path / "last_model.pth") == {
+        "hidden.weight",
+        "head.weight",
+    }
+
+
+def test_a_composite_starts_from_a_fusion_network_that_normalizes_its_input():
+    adapted = lib.build_adapted_model(load_model("fast"), fusion_architecture="normalized")
+    inputs = torch.randn(2, 18, 8, 6), torch.rand(2, 1, 8, 6)
+    adapted.model.fusion(torch.empty(2, 0, 8, 6), *inputs)  # This changes the statistics of the batch norm.
+    expected = adapted.model.fusion.eval()(torch.empty(2, 0, 8, 6), *inputs)
+    network = lib.build_channel_composite(adapted, 1).model.fusion.eval()
+    output = network(torch.randn(2, 5, 8, 6), *inputs)
+    torch.testing.assert_close(output, expected)
+    output.sum().backward()
+    assert network.hidden.weight.grad[:, :5].all()  # The descriptors can still learn.
 
 
 def test_it_trains_resumes_and_reloads(bsds_root, tmp_path):
