@@ -12,12 +12,14 @@ from os.path import dirname
 from pathlib import Path
 from typing import Any
 
-from lib.datasets.annotation_files import DRAWN_SUFFIXES, VectorFile, read_annotations
+from lib.datasets.annotation_files import DRAWN_SUFFIXES, VECTOR_SUFFIXES, VectorFile, read_annotations
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import find_ground_truth
 from lib.datasets.channels import find_channels
 from lib.datasets.label_maps import LabelMapFile, is_edge_map, is_field_of_view
+from lib.datasets.label_problems import describe_unreadable, warn_of_copies
 from lib.datasets.labels import (
+    GEOJSON,
     LABEL_WORD,
     Label,
     Labelled,
@@ -151,10 +153,9 @@ def _resolve_source(source: str, root: Path) -> str:
 
 def _find_labeled_images(root: Path, label_places: Sequence[str], channel_sources: Sequence[str]) -> Labelled:
     """Return the ground truth of each image below a folder, and log where it was found."""
-    image_like, annotation_files = _list_images_and_annotations(root)
-    image_like = leave_out_channels(
-        image_like, [split_array_name(each)[0] for each in channel_sources], [root]
-    )
+    image_like, annotation_files, other_files = _list_files(root)
+    channel_sources = [split_array_name(each)[0] for each in channel_sources]
+    image_like = leave_out_channels(image_like, channel_sources, [root])
     label_places = [_resolve_source(source, root) for source in label_places]
     likely_images = leave_out_files(image_like, label_places, [root])
     label_folders = {
@@ -178,28 +179,53 @@ def _find_labeled_images(root: Path, label_places: Sequence[str], channel_source
     if not images:
         raise InputError("no readable image (files named <name>.<number>.png are label maps)")
     found = {image: found[image] for image in images if _has_objects(found.get(image, ()), image)}
-    lacking = [image for image in images if image not in found]
-    stems = {image.stem for image in lacking}
-    for file in annotation_files:
-        if file.suffix.lower() != ".zip" and (file.stem in stems or not found):
-            read_annotations(file)  # This raises an error if the file is damaged.
-    if not found:
-        expected = label_places or [f"{NAME}.0.png", f"{NAME}.json", f"masks/{NAME}.png"]
-        text = describe_lacking(images, (), expected, "labels")
-        raise InputError(text if label_places else f"{text}; or give their location with `label_places`")
-    if lacking:
-        logger.warning("skipped %d images without ground truth, such as %s", len(lacking), lacking[0])
+    if len(found) < len(images):
+        other_files = leave_out_channels(other_files, channel_sources, [root])
+        _report_lacking(images, found, [*image_like, *annotation_files, *other_files], label_places)
+    warn_of_copies(found)
     return found
 
 
-def _list_images_and_annotations(root: Path) -> tuple[list[Path], list[Path]]:
-    """List the images and arrays below a folder, and the annotation files; log all other files."""
-    files = list_below(root)
-    images = [file for file in files if file.suffix.lower() == ".npy" or is_image(file)]
-    annotations = [file for file in files if file.suffix.lower() in (*DRAWN_SUFFIXES, ".zip")]
-    if skipped := set(files) - {*images, *annotations}:
+def _report_lacking(
+    images: Sequence[Path], found: Labelled, files: Sequence[Path], label_places: Sequence[str]
+) -> None:
+    """Warn of the images without ground truth, or raise `InputError` if no image has any.
+
+    `files` are the files of the dataset. If one of them was meant as ground truth, the message names it.
+    """
+    lacking = [image for image in images if image not in found]
+    stems = {image.stem for image in lacking}
+    for file in files:
+        if file.suffix.lower() in DRAWN_SUFFIXES and (file.stem in stems or not found):
+            read_annotations(file)  # This raises an error if the file is damaged.
+    problems = describe_unreadable(images, lacking, files, label_places)
+    if problems and not found:
+        raise InputError(f"the ground truth cannot be used: {next(iter(problems.values()))}")
+    if not found:
+        beside = f"{NAME}_mask.png" if images[0].suffix.lower() == ".png" else f"{NAME}.png"
+        expected = label_places or [beside, f"{NAME}.json", f"masks/{NAME}.png"]
+        text = describe_lacking(images, (), expected, "labels")
+        raise InputError(text if label_places else f"{text}; or give their location with `label_places`")
+    if problems:
+        text = "skipped %d images whose ground truth cannot be used: %s"
+        logger.warning(text, len(problems), next(iter(problems.values())))
+    if missing := [image for image in lacking if image not in problems]:
+        logger.warning("skipped %d images without ground truth, such as %s", len(missing), missing[0])
+
+
+def _list_files(root: Path) -> tuple[list[Path], list[Path], list[Path]]:
+    """List the images and arrays below a folder, the annotation files, and all other files."""
+    images, annotations, others = [], [], []
+    for file in list_below(root):
+        if file.suffix.lower() in (*DRAWN_SUFFIXES, GEOJSON, ".zip"):
+            annotations.append(file)
+        elif file.suffix.lower() == ".npy" or is_image(file):
+            images.append(file)
+        else:
+            others.append(file)
+    if skipped := [file for file in others if file.suffix.lower() not in VECTOR_SUFFIXES]:
         log_left_out(logger, skipped)
-    return images, annotations
+    return images, annotations, others
 
 
 def _has_objects(labels: Sequence[Label], image: Path) -> bool:

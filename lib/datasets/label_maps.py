@@ -20,6 +20,8 @@ logger = logging.getLogger(__name__)
 
 LOSSY_SUFFIXES = (".jpg", ".jpeg")
 
+_NPY_HEADER_BYTES = 64  # A .npy file states its data type within this many bytes.
+
 _MAX_COLORS = 1000  # A file with more colors is a natural image rather than a label map.
 
 # Limits for the detection of anti-aliased boundaries. It only applies to maps with few objects, in which the
@@ -74,6 +76,15 @@ def read_label_map(file: Path) -> np.ndarray:
         labels = _colors_to_labels(np.ma.filled(stored.pixels, 0), stored, file)
         is_empty = np.ma.getmaskarray(stored.pixels).all(axis=2)
         return np.ma.MaskedArray(labels, is_empty) if is_empty.any() else labels
+
+
+def is_pickled(file: Path) -> bool:
+    """Return True for a .npy file of Python objects, such as `_seg.npy` of Cellpose. Loading it runs code."""
+    if file.suffix.lower() != ".npy":
+        return False
+    with suppress(OSError), file.open("rb") as opened:  # Errors are reported when the labels are read.
+        return b"'descr': '|O'" in opened.read(_NPY_HEADER_BYTES)
+    return False
 
 
 def _is_gray_palette(image: Image.Image) -> bool:

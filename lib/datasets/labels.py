@@ -26,7 +26,7 @@ from lib.datasets.annotation_files import (
     lay_on_top,
     read_annotations,
 )
-from lib.datasets.label_maps import LOSSY_SUFFIXES, LabelMapFile, read_label_map
+from lib.datasets.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_pickled, read_label_map
 from lib.files.geotiff import is_geotiff
 from lib.files.images import is_image, read_stored
 from lib.files.listing import NAME, list_below
@@ -52,6 +52,11 @@ logger = logging.getLogger(__name__)
 Label = LabelMapFile | DrawnImage | VectorFile
 Labelled = dict[Path, list[Label]]  # This maps each image to its labels.
 LABEL_PLACES = "label_places"  # The name of a parameter of `FolderDataset`.
+
+GEOJSON = ".geojson"
+PICKLED = "holds pickled Python objects, which are never loaded"
+# The outlines that this program writes start with these bytes. Other programs change them when they save.
+_OUTLINES_START = b'{"type": "FeatureCollection", "features": [{"type": "Feature", "properties": {"label": 0,'
 
 LABEL_WORD = re.compile(r"(?i)mask|label|annot|truth|segment|(?<![a-z])(gt|seg)(?![a-z])|(1st|2nd)_manual")
 
@@ -90,19 +95,28 @@ def find_labels(
 def find_labels_near(images: Collection[Path], files: Iterable[Path]) -> Labelled:
     """Search `files` for the ground truth of images, if the user has named no source.
 
-    Files next to the images are tried first, then files in other folders, and zip files last. Unedited
+    Files next to the images are tried first, then files in other folders, and zip files last. GeoJSON files
+    serve the images that have nothing else, because masks are often rasterized from them. Unedited
     superpixels that this program wrote are skipped.
     """
     folders, known = set(map(dirname, images)), set(images)
     parts: list[list[Path]] = [[], [], []]
+    polygons = []
     for file in files:
-        if file not in known:
+        if file.suffix.lower() == GEOJSON:
+            polygons.append(file)
+        elif file not in known:
             parts[2 if file.suffix.lower() == ".zip" else dirname(file) not in folders].append(file)
     claims: list[Claim] = []
     for part, n_enough in zip(parts, (len(images), 1, 1), strict=True):
         claims += _make_claims(read_files(part, is_truth=True), images)
         if len(pair(images, claims)) >= n_enough:
             break
+    paired = pair(images, claims)
+    vector_files = [VectorFile(file) for file in polygons if not is_unedited_output(file)]
+    for image, image_claims in pair(images, _make_claims(vector_files, images)).items():
+        if image not in paired:
+            claims += image_claims
     return _assign_labels(images, claims, is_truth=True, parameter=LABEL_PLACES)
 
 
@@ -254,7 +268,7 @@ def read_files(paths: Collection[Path], *, is_truth: bool = False, strict: bool 
     """Read the labels in files, folders and zip files. Damaged annotation files are logged and skipped.
 
     With `is_truth`, superpixels that this program wrote are skipped unless they were edited. With `strict`, a
-    damaged annotation file raises `InputError` if it is the only file.
+    damaged annotation file or a pickled array raises `InputError` if it is the only file.
     """
     labels: list[Label] = []
     for path in paths:
@@ -273,7 +287,11 @@ def read_files(paths: Collection[Path], *, is_truth: bool = False, strict: bool 
                 log_once(logger, path, "%s; the file is skipped", error)
         elif not _is_supported(path):
             continue
-        elif is_truth and _is_unedited_output(path):
+        elif is_pickled(path):
+            if strict and len(paths) == 1:
+                raise InputError(f"{path} {PICKLED}; save the masks as PNG or TIFF")
+            log_once(logger, "pickled", "%s %s; such files are skipped", path, PICKLED)
+        elif is_truth and is_unedited_output(path):
             log_once(
                 logger,
                 "outputs",
@@ -290,8 +308,11 @@ def _is_supported(file: Path) -> bool:
     return file.suffix.lower() in (".npy", ".zip", *DRAWN_SUFFIXES, *VECTOR_SUFFIXES) or is_image(file)
 
 
-def _is_unedited_output(file: Path) -> bool:
-    """Return True for a visualization or a label map that this program wrote, and nobody has edited."""
+def is_unedited_output(file: Path) -> bool:
+    """Return True for a visualization, label map or GeoJSON file of this program that nobody has edited."""
+    if file.suffix.lower() == GEOJSON:
+        with named_errors(file, VectorFile.kind), file.open("rb") as opened:
+            return opened.read(len(_OUTLINES_START)) == _OUTLINES_START
     mark = read_mark(file)
     if mark in ("", SOFTWARE):  # Visualizations and the files of earlier versions have no checksum.
         return mark == SOFTWARE
