@@ -1,4 +1,4 @@
-"""Evaluate a base model on BSDS500, DAVIS 2017 or your own images, and compare it with other methods."""
+"""Evaluate a base model on BSDS500, DAVIS 2016 or 2017, or your own images, compared with other methods."""
 
 import argparse
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Evaluate a composite model on DAVIS 2017 or your own images, compared with its base model.
+"""Evaluate a composite model on DAVIS 2016 or 2017, or on your own images, compared with its base model.
 
 The rows are base (RGB alone), training_free (the base model with the flow or the extra channels) and
 composite. With --extra, the last row needs --comp_model_weights.

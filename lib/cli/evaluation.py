@@ -48,7 +48,7 @@ class _Evaluation:
     eval_on_davis = option("evaluate on DAVIS; default: True if --davis2017_root is given", **BOOL)
     compare = option(
         "also evaluate these methods: slic (scikit-image), seeds and lsc (OpenCV), ssn_pix (no network), "
-        "grid, a pretrained model such as contour, a checkpoint, or a folder with PNG, NPY or CSV label maps "
+        "grid, a pretrained model such as base, a checkpoint, or a folder with PNG, NPY or CSV label maps "
         "of other software, which is compared at its own number of superpixels in each image; NAME=PATH "
         "names the row; only composites take extra channels as input; for --video_metrics, a folder holds "
         "<video>.h5 (dataset labels, frames x height x width) or <video>/00000.png, ...",

@@ -137,7 +137,7 @@ class _Shared:
         type=number(int),
         metavar="LABEL",
     )
-    davis2017_root = option("read DAVIS 2017 from the folder that contains DAVIS/", type=existing_dir)
+    davis2017_root = option("read DAVIS 2016 or 2017 from the folder that contains DAVIS/", type=existing_dir)
     davis_split = option(
         "evaluate on these DAVIS videos: train, val, test, or a text file with one video per line"
     )
