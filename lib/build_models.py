@@ -1,11 +1,13 @@
-"""One builder for each kind of model. Each returns an untrained model with all the settings that it stores.
+"""Build the model from which a training run starts, with all the settings that its checkpoints store.
 
-`arguments` are those of the model class in `model.py`, and override the settings of the builder.
+Each kind of model has one builder, which returns it untrained. The other functions initialize a model from
+checkpoints. `arguments` are those of the model class in `model.py`, and override a builder's settings.
 """
 
+from pathlib import Path
 from typing import Any
 
-from lib.files.weights import LoadedModel
+from lib.files.weights import LoadedModel, add_contours, load_model
 from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.defaults import (
@@ -13,10 +15,13 @@ from lib.runtime.defaults import (
     DEFAULT_N_EXTRA_FEATURES,
     DEFAULT_OPTFLOW_SCALE,
     N_FLOW_CHANNELS,
+    NO_NETWORK,
     START_POS_SCALE,
 )
 from lib.runtime.errors import InputError
 from lib.runtime.pipeline_settings import HALF_RESOLUTION
+from lib.training.distillation import fit_shortcut
+from lib.training.narrowing import copy_strongest_channels
 from model import CompositeSSNModel, FusionSSNModel, SSNModel
 
 
@@ -51,9 +56,59 @@ def build_channel_composite(base: LoadedModel, n_extra_channels: int, **argument
 
 def build_adapted_model(base: LoadedModel, **arguments: Any) -> LoadedModel:
     """Add a fusion network that takes RGB alone to a trained base model with a boundary detector."""
+    if base.model.contours is None:
+        text = "cannot be adapted, because that needs a boundary detector; use fast, for example"
+        raise InputError(text, parameter="init_weights")
     # The settings were chosen on held-out training images of aerial, histology, nuclei and retina datasets.
     fusion: dict[str, Any] = {"n_extra_features": 6, "embedding_weight": 100.0, "boundary_weight": 4.0}
     return base._replace(model=FusionSSNModel.on_top_of(base.model, n_extra_channels=0, **fusion | arguments))
+
+
+def load_base_network(
+    path: Path, parameter: str, n_learned_features: int, *, may_be_adapted: bool = False, **arguments: Any
+) -> LoadedModel:
+    """Load a base model to continue or to distill; `arguments` that are not None must be those of the model.
+
+    Error messages refer to `path` by the name `parameter`.
+    """
+    if str(path) == NO_NETWORK:
+        raise InputError(f"--{parameter} {NO_NETWORK}: expected a checkpoint")
+    loaded = load_model(path, kind=BASE, n_learned_features=n_learned_features)
+    if loaded.model.is_adapted and not may_be_adapted:
+        raise InputError(f"--{parameter} {path} is an adapted model, which only --recipe adapt can continue")
+    for name, ours in arguments.items():
+        theirs = getattr(loaded.model, name)
+        if ours not in (None, theirs):
+            raise InputError(f"--{name} {ours} contradicts {theirs} of --{parameter} {path}")
+    return loaded
+
+
+def initialize_student(
+    student: LoadedModel, teacher: LoadedModel, scales: InputScales, train_set: Any, n_steps: int
+) -> LoadedModel:
+    """Initialize a new model from the teacher that a run of `n_steps` distills, for inputs with `scales`.
+
+    A U-Net gets the linear part of the teacher's features. The network of the paper gets the strongest
+    channels of a teacher that is at least as wide.
+    """
+    model, factor = student.model, student.model.pipeline.downsampling
+    if model.architecture == "unet":
+        model.feature_extract.shortcut.copy_(fit_shortcut(teacher.model, train_set, scales, factor, n_steps))
+    is_narrower = model.n_mid_channels <= teacher.model.n_mid_channels
+    if is_narrower and model.architecture == teacher.model.architecture == "ssn":
+        copy_strongest_channels(model.feature_extract, teacher.model.feature_extract)
+    # A model at half resolution has merge settings of its own.
+    return student._replace(scales=scales, merging=teacher.merging if factor == 1 else student.merging)
+
+
+def copy_detector(start: LoadedModel, path: Path) -> LoadedModel:
+    """Return a model with the boundary detector of a checkpoint; "none" leaves it unchanged."""
+    if str(path) == NO_NETWORK:
+        return start
+    detector = load_model(path).model.contours
+    if detector is None:
+        raise InputError(f"--detector {path} has no boundary detector; use fast, for example")
+    return add_contours(start, detector)
 
 
 def _build_composite(base: LoadedModel, fusion: dict[str, Any], **arguments: Any) -> LoadedModel:
