@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import argparse
+import glob
+import logging
 import os
 import shlex
+from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import lib
 from lib.cli.entry_point import REPO_ROOT
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
+from lib.runtime.notices import RESULT
+
+logger = logging.getLogger(__name__)
+
+
+def log_advice(args: argparse.Namespace, training: lib.Training) -> None:
+    """Log which model to use, and how, if the run has ended."""
+    if training.has_ended():
+        logger.log(RESULT, "%s", advise(args, training))
 
 
 def advise(args: argparse.Namespace, training: lib.Training) -> str:
     """Return the advice after a finished run. If it has a command, the command comes last."""
     from lib.metrics import METRICS  # These imports load SciPy, unlike --help.
-    from lib.training.gain import DEFAULT_MODEL, RGB_ALONE, START
+    from lib.training.gain import DEFAULT_MODEL, RGB_ALONE, START, list_doubts
 
     if training.is_outdated():
         return (
@@ -25,7 +38,8 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
         )
     weights, with_extra = args.out_dir / "best_model.pth", training.model.n_extra_channels > 0
     if not training.gains:
-        return f"use {weights}: {inference_command(args, training, weights, with_extra=with_extra)}"
+        command = inference_command(args, training, weights, with_extra=with_extra)
+        return f"the gain of {weights} is unknown, because the run has no validation score: {command}"
 
     # A composite has to beat the stronger of its two baselines, neither of which needs training.
     baseline, gain = min(training.gains.items(), key=lambda item: item[1].mean)
@@ -35,35 +49,67 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
     elif not gain.is_better:
         weights = DEFAULT_BASE_WEIGHTS if baseline == DEFAULT_MODEL else args.base_model_weights
         choice, with_extra = f"use {baseline}", with_extra and baseline != RGB_ALONE
-    verdict = ", which is not significant" if gain.mean > 0 and not gain.is_better else ""
+    verdict = f"the gain of training over {baseline} is {gain} in {METRICS[training.metric].symbol}"
+    if gain.mean > 0 and not gain.is_shown:
+        verdict += ", which is not significant"
+    _, unit = lib.scenes_of(training.data.scored_set)
+    doubts = list_doubts(gain, unit, is_held_out=training.data.is_disjoint)
     command = inference_command(args, training, weights, with_extra=with_extra)
-    symbol = METRICS[training.metric].symbol
-    return f"{choice}; the gain of training over {baseline} is {gain} in {symbol}{verdict}: {command}"
+    return f"{'; '.join([choice, verdict, *doubts])}: {command}"
 
 
 def inference_command(
     args: argparse.Namespace, training: lib.Training, weights: Path, *, with_extra: bool
 ) -> str:
-    """Return a command that applies a checkpoint to the first validation image or video."""
-    dataset = training.validation_sets.get(training.scored_name)
-    root = getattr(args, "val_data_root", None) or args.data_root
-    is_archive = bool(root) and Path(root).is_file()
-    image = dataset.image_files[0] if isinstance(dataset, lib.FileDataset) and not is_archive else None
-    words: list[Any] = []
+    """Return a command that segments the user's images at the validated scale, and saves their labels."""
+    words: list[Any] = ["python", REPO_ROOT / "segment.py", *_name_inputs(args, training.data)]
     if with_extra and not args.data_root:
-        words += [image.parent if image else REPO_ROOT / "demo/clip", "--flow"]
-    elif image is not None:
-        names = ["value_range", "bands", *(["extra", "extra_bands", "extra_missing"] if with_extra else [])]
-        words.append(image)
-        for name in names:
-            values = getattr(args, name, None)
-            if values is not None:
-                words += [f"--{name}", *(values if isinstance(values, list | tuple) else [values])]
-    elif with_extra:  # The files of an archive have no path that outlasts this run.
-        words += ["IMAGE", "--extra", "CHANNELS"]
-    else:
-        words.append(REPO_ROOT / "demo/cat.jpg")
+        words.append("--flow")
+    for name in ["value_range", "bands", *(["extra", "extra_bands", "extra_missing"] if with_extra else [])]:
+        values = getattr(args, name, None)
+        if values is not None:
+            words += [f"--{name}", *(values if isinstance(values, list | tuple) else [values])]
     is_composite = with_extra and weights != args.base_model_weights
     words += ["--comp_model_weights" if is_composite else "--base_model_weights", weights]
+    settings = training.settings
+    if settings.val_spixel_size:
+        words += ["--spixel_size", settings.val_spixel_size]
+    else:
+        words += ["--nspix", settings.val_n_spixels]
+    words += ["--out", args.out_dir / "overlays", "--save_labels", args.out_dir / "superpixels"]
     here = f"{Path.cwd()}{os.sep}"  # Paths within the working directory become relative.
-    return shlex.join(str(word).removeprefix(here) for word in ["python", REPO_ROOT / "segment.py", *words])
+    return shlex.join(str(word).removeprefix(here) for word in words)
+
+
+def _name_inputs(args: argparse.Namespace, data: lib.TrainingData) -> list[Path | str]:
+    """Return the folder of --data_root that holds the images, or patterns if it also holds masks.
+
+    For a benchmark, the result is the folder of the first validation image or video.
+    """
+    if not isinstance(data.scored_set, lib.FileDataset):
+        return [REPO_ROOT / "demo/clip"]
+    if not args.data_root:
+        return [data.scored_set.image_files[0].parent]
+    if Path(args.data_root).is_file():  # The files of an archive have no path that outlasts this run.
+        return ["UNPACKED_IMAGES"]
+    datasets = [data.train_set] if getattr(args, "val_data_root", None) else [data.train_set, data.scored_set]
+    images = [file for each in datasets for file in each.image_files]
+    parents = {file.parent for file in images}
+    folder = Path(os.path.commonpath(list(parents)))
+    # segment.py skips the label maps next to the images, but would take those in other folders for images.
+    label_folders = {file.parent for each in datasets for files in each.label_files for file in files}
+    if any(each.is_relative_to(folder) for each in label_folders - parents):
+        return [*_find_patterns(images)]
+    return [folder]
+
+
+def _find_patterns(images: Sequence[Path]) -> list[str]:
+    """Return a pattern such as data/*/images/*.png for the images of each depth and file extension."""
+    folders = defaultdict(set)
+    for image in images:
+        folders[len(image.parts), image.suffix].add(image.parent.parts)
+    patterns = []
+    for (_, suffix), paths in folders.items():
+        parts = [glob.escape(names[0]) if len(set(names)) == 1 else "*" for names in zip(*paths, strict=True)]
+        patterns.append(os.path.join(*parts, f"*{suffix}"))
+    return patterns

@@ -24,6 +24,7 @@ REPO_ROOT = Path(__file__).resolve().parents[2]
 # Options that people know from other programs.
 _NAMES_ELSEWHERE = {"n_segments": "nspix", "n_superpixels": "nspix", "weights": "base_model_weights"}
 _NAMES_ELSEWHERE |= {"model": "base_model_weights", "output": "out", "input": "image", "epochs": "train_iter"}
+_NAMES_ELSEWHERE |= {"base_model_weights": "init_weights"}
 
 # Option names without dashes, for parameters whose option is named differently.
 _OPTIONS = {

@@ -62,9 +62,14 @@ class FileDataset(Dataset[SegmentedImage]):
     extras: Sequence[FlowOfFrame | ChannelFiles] = ()
 
     @property
+    def sequences(self) -> Sequence[Any]:
+        """The numbered sequence to which each image belongs, which is a video if `has_videos` is True."""
+        return [_split_frame_number(file)[0] for file in self.image_files]
+
+    @property
     def scenes(self) -> Sequence[Any]:
         """The independent sample to which each image belongs: its numbered sequence, or its own index."""
-        sequences = [_split_frame_number(file)[0] for file in self.image_files]
+        sequences = self.sequences
         return sequences if len(set(sequences)) >= _MIN_HELD_OUT or self.has_videos else range(len(self))
 
     @cached_property
@@ -120,7 +125,6 @@ class FileDataset(Dataset[SegmentedImage]):
         subset.image_files = [self.image_files[idx] for idx in indices]
         subset.label_files = [self.label_files[idx] for idx in indices]
         subset.extras = [self.extras[idx] for idx in indices] if self.extras else ()
-        subset.__dict__.pop("scenes", None)  # Some datasets cache their scenes, which differ in the subset.
         return subset
 
     def __len__(self) -> int:

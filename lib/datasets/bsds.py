@@ -1,6 +1,5 @@
 """BSDS500: natural images with several ground truth segmentations each."""
 
-from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -30,6 +29,7 @@ class BSDSDataset(FileDataset):
     """
 
     benchmark = "BSDS500"
+    has_videos = False
 
     def __init__(self, bsds_root: Path, *splits: str) -> None:
         self.image_files, self.label_files = [], []
@@ -54,7 +54,7 @@ class BSDSDataset(FileDataset):
             self.image_files += image_files
             self.label_files += [[file] for file in label_files]
 
-    @cached_property
+    @property
     def scenes(self) -> range:
         return range(len(self))  # The images are numbered, but are not video frames.
 

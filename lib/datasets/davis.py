@@ -1,7 +1,6 @@
 """DAVIS 2017 at 480p, frames of videos with one mask each: Pont-Tuset et al., arXiv 1704.00675."""
 
 import logging
-from functools import cached_property
 from pathlib import Path, PureWindowsPath
 
 import numpy as np
@@ -94,8 +93,8 @@ class DAVISDataset(FileDataset):
                 for flow in _flows_of_video(archive, frames, self.frame_shape)[:max_frames]
             ]
 
-    @cached_property
-    def scenes(self) -> list[Path]:
+    @property
+    def sequences(self) -> list[Path]:
         return [file.parent for file in self.image_files]
 
     def name_of(self, image_file: Path) -> str:

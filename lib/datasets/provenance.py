@@ -50,6 +50,12 @@ def describe_training_data(train_set: Any, inherited: Iterable[str]) -> dict[str
     return {"training_data": keys, "ignores_splits": getattr(train_set, "ignores_splits", False)}
 
 
+def count_seen_files(dataset: FileDataset, keys: Iterable[str]) -> int:
+    """Return the number of image files of a dataset that belong to the training data with these keys."""
+    trained = set(keys)
+    return sum(_file_key(file) in trained for file in dataset.image_files) if trained else 0
+
+
 def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: FileDataset, title: str) -> None:
     """Warn for each checkpoint, given by its name in the log, that was trained on images of a dataset."""
     image_keys = _image_keys(dataset)
@@ -65,11 +71,15 @@ def _image_keys(dataset: FileDataset) -> list[set[str]]:
     """Return the keys of each image: the key of its file, and the key of its group if it has one."""
     image_keys = []
     for file in dataset.image_files:
-        keys = {file_sha256(file)[:_KEY_LENGTH]}
+        keys = {_file_key(file)}
         if dataset.benchmark:
             keys.add(_group_key(dataset.benchmark, file.parent.name))
         image_keys.append(keys)
     return image_keys
+
+
+def _file_key(file: Path) -> str:
+    return file_sha256(file)[:_KEY_LENGTH]
 
 
 def _group_key(benchmark: str, folder: str) -> str:

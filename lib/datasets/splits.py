@@ -6,9 +6,10 @@ A split folder may be at any depth, as in `train/images/a.jpg` or `images/train/
 import logging
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from itertools import compress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from lib.datasets.base import FileDataset, hold_out
 from lib.datasets.folder import FolderDataset
@@ -28,6 +29,14 @@ FOR_EVALUATION = (TEST, VAL, TRAIN, UNSPLIT)
 # These words may accompany the name of a split, as in `test_set`. Other words make it a subject, as in
 # `test_tubes`.
 _GENERIC_WORDS = IMAGE_WORDS | {"data", "dataset", "set", "split"}
+
+
+class Split(NamedTuple):
+    """A training set and a validation set."""
+
+    train_set: Any
+    val_set: Any
+    is_disjoint: bool  # True if they share no image, no copy of an image, and no video
 
 
 def find_splits(dataset: FolderDataset) -> list[str]:
@@ -73,37 +82,60 @@ def select_splits(dataset: FolderDataset, **splits_by_task: Collection[str]) -> 
     return subsets
 
 
-def separate(train_set: Any, val_set: Any, *, only_warns: bool = False) -> tuple[Any, Any]:
-    """Return a training set and a validation set without a common image file, or a copy of one.
+def separate(train_set: Any, val_set: Any, *, only_warns: bool = False) -> Split:
+    """Remove the scenes that a training set and a validation set share. A scene is an image or a video.
 
-    Common images are not trained on. If that leaves nothing to train on, they are not validated on. Two equal
-    sets are divided as by `hold_out`, and if that is impossible too, a warning says so.
+    Common scenes are not trained on. If that leaves nothing to train on, they are not validated on. Two equal
+    sets are divided as by `hold_out`. If the sets still share a scene, such as their only video, a warning
+    says so. Datasets that do not consist of files are compared only by identity.
     """
     if not isinstance(train_set, FileDataset) or not isinstance(val_set, FileDataset):
-        return train_set, val_set
-    only_train, only_val = _without(train_set, val_set), _without(val_set, train_set)
-    n_common = len(train_set) - len(only_train)
-    if n_common == 0:
-        return train_set, val_set
-    if len(only_train) == 0 and len(only_val) == 0:
-        only_train, held_out = hold_out(train_set, "auto")
-        divided = _without(only_train, held_out), held_out
-    else:
-        divided = (only_train, val_set) if len(only_train) else (train_set, only_val)
-    if only_warns or len(divided[0]) == 0:
-        logger.warning("%d images are trained and validated on, so the scores are optimistic", n_common)
-        return train_set, val_set
-    text = "%d images were given for both training and validation; now %d are trained on and %d validate"
-    logger.warning(text, n_common, *map(len, divided))
-    return divided
+        return Split(train_set, val_set, is_disjoint=train_set is not val_set)
+    n_common = sum(_find_shared_scenes(train_set, val_set))
+    if n_common and not only_warns:
+        given_sizes = len(train_set), len(val_set)
+        train_set, val_set = next(pair for pair in _list_divisions(train_set, val_set) if all(map(len, pair)))
+        if (len(train_set), len(val_set)) != given_sizes:
+            text = "training and validation overlap in %d images; now %d are trained on and %d validate"
+            logger.warning(text, n_common, len(train_set), len(val_set))
+        n_common = sum(_find_shared_scenes(train_set, val_set))
+    if n_common:
+        text = "%d training images or their videos are also validated on, so the scores are optimistic"
+        logger.warning(text, n_common)
+    return Split(train_set, val_set, is_disjoint=n_common == 0)
 
 
-def _without(dataset: FileDataset, other: FileDataset) -> FileDataset:
-    """Return the images whose files are not in the `other` dataset, under any name."""
+def _list_divisions(
+    train_set: FileDataset, val_set: FileDataset
+) -> Iterator[tuple[FileDataset, FileDataset]]:
+    """Yield the ways to divide overlapping sets, the strictest first. A set may turn out to be empty."""
+    for find_shared in (_find_shared_scenes, _find_copies):
+        yield _without(train_set, find_shared(train_set, val_set)), val_set
+        yield train_set, _without(val_set, find_shared(val_set, train_set))
+    remaining, held_out = hold_out(train_set, "auto")
+    for find_shared in (_find_shared_scenes, _find_copies):
+        yield _without(remaining, find_shared(remaining, held_out)), held_out
+    yield train_set, val_set
+
+
+def _without(dataset: FileDataset, is_shared: Sequence[bool]) -> FileDataset:
+    return dataset.subset([idx for idx in range(len(dataset)) if not is_shared[idx]])
+
+
+def _find_copies(dataset: FileDataset, other: FileDataset) -> list[bool]:
+    """Return for each image whether its file is in the `other` dataset, under any name."""
     sizes = {file.stat().st_size for file in dataset.image_files}
     theirs = {file_sha256(file) for file in other.image_files if file.stat().st_size in sizes}
-    is_shared = [bool(theirs) and file_sha256(file) in theirs for file in dataset.image_files]
-    return dataset.subset([idx for idx in range(len(dataset)) if not is_shared[idx]])
+    return [bool(theirs) and file_sha256(file) in theirs for file in dataset.image_files]
+
+
+def _find_shared_scenes(dataset: FileDataset, other: FileDataset) -> list[bool]:
+    """Return for each image whether it, or any frame of its video, is in the `other` dataset."""
+    is_copy, videos = _find_copies(dataset, other), dataset.sequences
+    shared = set(videos).intersection(other.sequences).union(compress(videos, is_copy))
+    if not shared or not dataset.has_videos:
+        return is_copy
+    return [video in shared for video in videos]
 
 
 def _first_split(path: Path) -> str:

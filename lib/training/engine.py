@@ -1,34 +1,82 @@
 """The training loop. `tasks.py` has the crops, the forward pass and the losses of each network."""
 
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import nn
+from torch.backends import cudnn
+from tqdm import tqdm
 
+from lib.runtime.notices import hides_progress
 from lib.runtime.ranks import data_parallel
 from lib.training.crops import Batch
 from lib.training.optimizers import learning_rate, update_average
 from lib.training.state import Training
 from lib.training.tasks import Losses, Task
 
+logger = logging.getLogger(__name__)
+
 
 def train(run: Training) -> None:
-    """Take the remaining steps of a run. Between the steps, `run` logs, validates and saves."""
-    model, recipe = run.model, run.recipe
-    compute_losses = data_parallel(_TaskLosses(model))
-    for batches in run.batches():
-        tasks = run.current_tasks
-        model.train()
-        terms = compute_losses(tasks, batches, run.step)
-        loss = torch.stack(list(terms.values())).sum()
+    """Take the remaining steps of a run, and log, validate and save between them.
 
-        model.zero_grad(set_to_none=True)
-        loss.backward()
+    If the stop flag is set, the run is saved after the current step; see `Training.saving_on_stop`.
+    """
+    recipe, settings = run.recipe, run.settings
+    compute_losses = data_parallel(_TaskLosses(run.model))
+    with run.saving_on_stop(), _tuned_convolutions():
+        run.report_setup()
+        loader = run.start_loader()
+        run.start_clock()
+        with tqdm(total=recipe.n_steps, initial=run.step, unit="step", disable=hides_progress()) as progress:
+            while True:
+                is_validated, is_saved = run.is_validation_due(), run.is_checkpoint_due()
+                is_new_stage = run.first_step < run.step == recipe.distill_steps
+                if is_validated or is_saved or is_new_stage or run.step % settings.log_interval == 0:
+                    run.log()  # This raises if a loss is not finite, so broken weights are never validated.
+                if is_validated:
+                    run.validate()  # This also saves best_model.pth, if the score is the best so far.
+                if is_saved:
+                    run.save_periodic()
+                if run.has_ended():
+                    break
+                if is_new_stage:
+                    loader = run.start_loader()
 
-        rate = learning_rate(recipe, run.step)
-        grad_norms = [task.update_weights(rate) for task in tasks]
-        update_average(run.segmenter.model, model, run.step + 1, recipe.ema_decay)
-        run.count_step({"loss": loss, **terms, "grad_norm": torch.stack(grad_norms).norm()})
+                _take_step(run, compute_losses, run.next_batches(loader))
+                if run.is_backup_due():
+                    run.save()
+                progress.update()
+        if run.step < recipe.n_steps:
+            logger.info("stopped early at step %d, because the validation score no longer improves", run.step)
+
+
+def _take_step(run: Training, compute_losses: nn.Module, batches: Mapping[str, Batch]) -> None:
+    """Update the weights of each current task on its batch, and then their moving average."""
+    model, recipe, tasks = run.model, run.recipe, run.current_tasks
+    model.train()
+    terms = compute_losses(tasks, batches, run.step)
+    loss = torch.stack(list(terms.values())).sum()
+
+    model.zero_grad(set_to_none=True)
+    loss.backward()
+
+    rate = learning_rate(recipe, run.step)
+    grad_norms = [task.update_weights(rate) for task in tasks]
+    update_average(run.segmenter.model, model, run.step + 1, recipe.ema_decay)
+    run.count_step({"loss": loss, **terms, "grad_norm": torch.stack(grad_norms).norm()})
+
+
+@contextmanager
+def _tuned_convolutions() -> Iterator[None]:
+    """Let cuDNN search for the fastest convolutions, which pays because all batches have the same size."""
+    before, cudnn.benchmark = cudnn.benchmark, True
+    try:
+        yield
+    finally:
+        cudnn.benchmark = before
 
 
 class _TaskLosses(nn.Module):

@@ -15,7 +15,8 @@ from lib.metrics.definitions import METRICS
 START, RGB_ALONE, TRAINING_FREE = "the start", "RGB alone", "the training-free mode"
 DEFAULT_MODEL = "the default model"  # the baseline of a base model that is trained from scratch
 
-CONFIDENCE = 0.99  # With 20 validations, 2 % of the runs that gain nothing still pass the one-sided test.
+_SIGNIFICANCE_LEVEL = 0.01  # the fraction of the runs without a gain that may pass the one-sided t-test
+_MIN_SAMPLES = 3  # The verdict has a remark if it rests on fewer images or videos.
 
 
 class Gain(NamedTuple):
@@ -25,6 +26,7 @@ class Gain(NamedTuple):
     error: float  # NaN for a single image
     n_samples: int
     needs_significance: bool = True  # If False, any positive gain makes a model the better one.
+    is_selected: bool = False  # True if the model is the best of several validations
 
     @property
     def is_better(self) -> bool:
@@ -34,7 +36,10 @@ class Gain(NamedTuple):
     @property
     def is_shown(self) -> bool:
         """True if the gain is significant in a one-sided t-test."""
-        return self.n_samples > 1 and self.mean > float(t.ppf(CONFIDENCE, self.n_samples - 1)) * self.error
+        # The two halves of `measure_gain` select for each other, so their gains are correlated. In
+        # simulations with 3 to 20 validations, up to twice as many runs then pass by chance.
+        level = _SIGNIFICANCE_LEVEL / 2 if self.is_selected else _SIGNIFICANCE_LEVEL
+        return self.n_samples > 1 and self.mean > float(t.isf(level, self.n_samples - 1)) * self.error
 
     def __str__(self) -> str:
         return f"{self.mean:+z.4f}" + (f" ± {self.error:.4f}" if self.n_samples > 1 else "")
@@ -57,13 +62,33 @@ def measure_gain(scores: Sequence[Sequence[float]]) -> Gain:
         best = max(validations, key=lambda validation: validation[other_half::2].mean())
         gains[half::2] = (best - other_model)[half::2]
     error = standard_error(gains.tolist())
-    return Gain(float(gains.mean()), math.nan if error is None else error, n_samples)
+    error = math.nan if error is None else error
+    return Gain(float(gains.mean()), error, n_samples, is_selected=len(validations) > 1)
 
 
-def describe_gain(gain: Gain, over: str = START, unit: str = "images", *, metric: str = "asa") -> str:
+def describe_gain(
+    gain: Gain, over: str = START, unit: str = "images", *, metric: str = "asa", is_held_out: bool = True
+) -> str:
     """Describe what training gained in a metric over a baseline, with the standard error."""
-    where = f"over {over} on {gain.n_samples} held-out {unit}"
-    change = f"{gain} in {METRICS[metric].symbol}"
-    if gain.is_better:
-        return f"gained {gain.mean:.4f} {where}: {change}{', significant (p < 0.01)' * gain.is_shown}"
-    return f"{'not significant' if gain.mean > 0 else 'no gain'}: {change} {where}"
+    where = f"over {over} on {gain.n_samples} {'held-out' if is_held_out else 'validation'} {unit}"
+    symbol = METRICS[metric].symbol
+    remarks = list_doubts(gain, unit, is_held_out=is_held_out)
+    if not gain.is_better:
+        verdict = "not significant" if gain.mean > 0 else "no gain"
+        return "; ".join([f"{verdict}: {gain} in {symbol} {where}", *remarks])
+    details = f"measured in {symbol}"
+    if gain.n_samples > 1:
+        details += f", with a standard error of {gain.error:.4f}"
+    if is_held_out:
+        details += ", significant (p < 0.01)" if gain.is_shown else ", not significant"
+    return "; ".join([f"gained {gain.mean:.4f} {where}: {details}", *remarks])
+
+
+def list_doubts(gain: Gain, unit: str, *, is_held_out: bool) -> list[str]:
+    """Return the reasons not to rely on a gain that was measured on images or videos, named by `unit`."""
+    doubts = []
+    if not is_held_out:
+        doubts.append("the validation data overlaps the training data, so this result is optimistic")
+    if gain.n_samples < _MIN_SAMPLES:
+        doubts.append(f"this result rests on fewer than three {unit}, which is too few to rely on")
+    return doubts

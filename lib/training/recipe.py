@@ -133,7 +133,12 @@ class RunSettings:
     out_dir: Path = _setting(
         Path("log"), "write the log and checkpoints to this folder; use one folder per run"
     )
-    val_n_spixels: int = _setting(200, "request this many superpixels per validation image", low=1)
+    val_n_spixels: int = _setting(
+        200,
+        "request this many superpixels per validation image; unless you set it, `data_root` raises the "
+        "number until the annotated objects are resolved",
+        low=1,
+    )
     test_interval: int = _setting(10_000, "validate at this interval, in steps", low=1)
     patience: int = _setting(
         0, "stop early after this many validations without improvement; 0 disables early stopping", low=0
@@ -167,6 +172,8 @@ class RunSettings:
     )
     compiled: bool = _setting(False, "compile the network with torch.compile")
     with_loader: bool = True  # False repeats the first batch, to measure speed without data loading
+    overwrite: bool = False  # True lets a new run replace a run in `out_dir` that has not taken a step.
+    val_spixel_size: int | None = None  # Validate at this superpixel width in pixels, not at `val_n_spixels`.
 
 
 def check_resumed(ours: Mapping[str, Any], theirs: Mapping[str, Any], resume: Path) -> None:

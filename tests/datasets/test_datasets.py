@@ -226,5 +226,5 @@ def test_a_single_image_trains_and_validates(tmp_path, caplog):
     image_rgb, labels = make_quadrants()
     Image.fromarray(image_rgb).save(tmp_path / "a.jpg")
     Image.fromarray(labels.astype(np.uint8)).save(tmp_path / "a.png")
-    assert [len(part) for part in separate(*hold_out(FolderDataset(tmp_path), "auto"))] == [1, 1]
+    assert [len(part) for part in separate(*hold_out(FolderDataset(tmp_path), "auto"))[:2]] == [1, 1]
     assert "the scores are optimistic" in caplog.text

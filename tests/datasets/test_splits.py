@@ -171,16 +171,17 @@ def test_mirrors_of_bsds(bsds_root, truth, capsys):
 @pytest.mark.parametrize(
     ("data_root", "val_data_root", "expected"),
     [
-        ("data", "data/more", (4, 2)),  # The validation folder lies inside the training folder.
-        ("data/most", "data", (4, 2)),
-        ("data/most", "data/most", (2, 2)),
-        ("data", "copy", (4, 2)),
+        ("data", "data/more", ([1, 2, 3, 4], [5, 6])),  # The validation folder is inside the training folder.
+        ("data/most", "data", ([1, 2, 3, 4], [5, 6])),
+        ("data/most", "data/most", ([2, 4], [1, 3])),
+        ("data", "copy", ([1, 2, 3, 4], [5, 6])),
     ],
 )
-def test_no_image_is_trained_and_validated_on(data_root, val_data_root, expected, base_weights, caplog):
+def test_no_image_is_trained_and_validated_on(data_root, val_data_root, expected, base_weights):
     write_dataset({"most": 4, "more": 2})
     shutil.copytree("data/more", "copy")
     data = f"--data_root {data_root} --val_data_root {val_data_root} --init_weights {base_weights}"
     sizes = "--train_iter 1 --crop_size 32 --nspix 4 --val_nspix 6 --deepfdim 4 --nworkers 0"
-    train_base_model.main(f"{data} {sizes}".split())
-    assert "{} images in train, {} images in val".format(*expected) in caplog.text
+    data = train_base_model.main(f"{data} {sizes}".split()).data
+    assert (markers(data.train_set), markers(data.scored_set)) == expected
+    assert data.is_disjoint

@@ -118,14 +118,23 @@ def test_a_run_continues_from_it_and_never_ends_worse(adapted, data, tmp_path, c
     assert "keeps the initial weights" in caplog.messages[-1]
 
 
-def test_gray_images_of_16_bits_with_instance_masks(data, tmp_path):
+def test_gray_images_of_16_bits_with_instance_masks(tmp_path):
+    expected = {}
     for scene in make_scenes("rgb", 2):
         instances = np.uint16(scene.annotations[0] * (300 + np.indices((48, 64))[0] // 24))
-        for folder, pixels in (("images", 16 * np.uint16(scene.image_rgb[..., 0])), ("masks", instances)):
+        gray = np.select([instances == 300, instances == 301], [2000, 4000], 100).astype(np.uint16)
+        expected[scene.name] = instances
+        for folder, pixels in (("images", gray), ("masks", instances)):
             (tmp_path / "gray" / folder).mkdir(parents=True, exist_ok=True)
             Image.fromarray(pixels).save(tmp_path / "gray" / folder / f"{scene.name}.png")
     training = adapt(tmp_path / "gray", tmp_path / "log", "--train_iter 1 --init_weights contour")
-    assert training.best_score > 0.8
+    for (image,) in (training.data.train_set, training.data.scored_set):
+        np.testing.assert_array_equal(image.annotations[0], expected[image.name])
+        background, upper, lower = (
+            image.image_rgb[expected[image.name] == idx].mean() for idx in (0, 300, 301)
+        )
+        assert background + 100 < upper < lower - 100
+    assert training.best_score > 0.97  # One superpixel has an ASA of 0.85.
 
 
 @pytest.mark.parametrize(

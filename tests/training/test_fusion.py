@@ -84,10 +84,33 @@ def test_memory_is_bounded_and_crops_do_not_depend_on_their_order():
     torch.testing.assert_close(fresh[indices[-1]], last, rtol=0, atol=0)
 
 
-def test_all_training_images_are_read():
+def record_examples(crops, monkeypatch):
+    """Return a list that collects the augmented images whose inputs `crops` computes."""
+    images, compute_inputs = [], crops.compute_inputs
+
+    def record(image, *arguments):
+        images.append(image)
+        return compute_inputs(image, *arguments)
+
+    monkeypatch.setattr(crops, "compute_inputs", record)
+    return images
+
+
+def test_all_training_images_are_read(monkeypatch):
     scenes = make_scenes("depth", 8)
     crops = build_crops("depth", scenes, crop_size=96, batch_size=4)
-    assert len({int(crops[idx]["gt_labels"].eq(1).nonzero().sum()) for idx in range(32)}) >= 8
+    examples = record_examples(crops, monkeypatch)
+    for idx in range(32):
+        crops[idx]
+    assert {image.name for image in examples} == {scene.name for scene in scenes}
+
+
+@pytest.mark.parametrize("quarter_turns", [False, True])
+def test_quarter_turns_make_a_horizontal_boundary_vertical(quarter_turns):
+    scene = make_scene("depth", (48, 64))._replace(annotations=[np.int32(np.indices((48, 64))[0] > 24)])
+    crops = build_crops("depth", [scene], crop_size=96, batch_size=1, quarter_turns=quarter_turns)
+    first_rows = (crops[idx]["gt_labels"][0] for idx in range(6))
+    assert any(row.max() == 1 and (row == 0).any() for row in first_rows) == quarter_turns
 
 
 def test_the_crop_size_does_not_depend_on_the_order_of_the_images():

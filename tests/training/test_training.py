@@ -231,7 +231,7 @@ def test_runs_without_a_gain_are_not_said_to_gain(n_validations):
     rng, n_runs = np.random.default_rng(0), 1000
     of_images = rng.normal(0.95, 0.02, 20)
     scores = rng.normal(0, 0.003, (n_runs, 1 + n_validations, 20)) + of_images
-    assert sum(measure_gain(of_run).is_shown for of_run in scores) <= 0.03 * n_runs
+    assert sum(measure_gain(of_run).is_shown for of_run in scores) <= 0.015 * n_runs
 
 
 def test_a_real_gain_is_found():
@@ -251,7 +251,8 @@ def test_words_of_a_verdict():
     lines = [
         describe_gain(measure_gain([start, each])) for each in ([0.90, 0.91, 0.92], uncertain, 3 * [0.8])
     ]
-    assert lines[0].startswith("gained 0.1000 over the start on 3 held-out images: +0.1000 ± 0.0058")
+    assert lines[0].startswith("gained 0.1000 over the start on 3 held-out images: measured in ASA")
+    assert lines[0].endswith("standard error of 0.0058, significant (p < 0.01)")
     assert lines[1].startswith("not significant: +0.0900 ± 0.0500")
     assert lines[2].startswith("no gain: -0.0100")
     assert measure_gain([start, uncertain])._replace(needs_significance=False).is_better

@@ -1,0 +1,167 @@
+"""The first step of a training run: split its data by scene, and check the images and the ground truth."""
+
+import logging
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lib.datasets.base import FileDataset, check_image, fingerprint
+from lib.datasets.folder import FolderDataset
+from lib.datasets.provenance import count_seen_files, describe_training_data, inherit_training_data
+from lib.datasets.splits import separate
+from lib.files.weights import read_checkpoint
+from lib.runtime import ranks
+from lib.runtime.errors import InputError
+from lib.training.ground_truth import has_objects, survey_objects
+
+logger = logging.getLogger(__name__)
+
+TRAIN_SET = "train"  # name of the training set in the log and in checkpoints
+_MIN_SPIXEL_AREA = 36  # in pixels; tiny objects do not make the superpixels of a validation smaller
+
+Datasets = Mapping[str, Any]  # Each value is a `Dataset[SegmentedImage]` that also has a length.
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingData:
+    """The training set and the validation sets of a run, as `prepare_data` has split them."""
+
+    train_set: Any  # a `Dataset[SegmentedImage]` with a length
+    validation_sets: Datasets
+    scored_name: str  # name of the validation set that selects the best model; empty if there is none
+    is_disjoint: bool  # True if the model has never been trained on a scene of that set
+    image_areas: Mapping[str, Mapping[str, int]]  # the pixels of each image, by dataset and image
+    spixel_area: float  # the largest mean area of superpixels that resolves the objects; inf if unknown
+    fingerprints: Mapping[str, str]  # of each dataset of files, as it was given
+    description: Mapping[str, Any]  # the entries in which checkpoints record the data
+
+    @property
+    def scored_set(self) -> Any:
+        """The validation set that selects the best model."""
+        return self.validation_sets.get(self.scored_name, ())
+
+    def choose_scale(self, min_count: int) -> tuple[int, int | None]:
+        """Return the number of superpixels, at least `min_count`, that resolves the objects of an image.
+
+        If the images differ in size, the number applies to the median size. The second value is then the
+        mean superpixel width in pixels, which applies to all of them, and otherwise it is None.
+        """
+        areas = [*self.image_areas[TRAIN_SET].values(), *self.image_areas[self.scored_name].values()]
+        area = statistics.median_low(areas)
+        count = max(min_count, round(area / max(self.spixel_area, _MIN_SPIXEL_AREA)))
+        return count, None if len(set(areas)) == 1 else max(2, round(math.sqrt(area / count)))
+
+
+def prepare_data(
+    train_set: Any,
+    validation_sets: Datasets,
+    *,
+    scored_name: str | None = None,
+    resume: Path | None = None,
+    sources: Sequence[Path | str | None] = (),
+    max_validation_frames: int | None = None,
+) -> TrainingData:
+    """Split the data of a run by scene, and check it. Under `torchrun`, every rank calls this function.
+
+    Parameters
+    ----------
+    train_set, validation_sets
+        Datasets of `SegmentedImage`. The second is a mapping from names to datasets, and may be empty.
+    scored_name : str, optional
+        The validation set that selects the best model. Default: the first one.
+    resume : Path, optional
+        The checkpoint from which the run continues.
+    sources : sequence of paths
+        The checkpoints from which the run learns. Their training images count as its own.
+    max_validation_frames : int, optional
+        Thin the validation videos to about this many frames, after the split.
+
+    Raises
+    ------
+    InputError
+        If a dataset is empty, has an unreadable image, or has no object.
+    """
+    scored_name = scored_name or next(iter(validation_sets), "")
+    given = {name: _thin_out(each, max_validation_frames) for name, each in validation_sets.items()}
+    given = {TRAIN_SET: train_set, **given}
+    image_areas, fingerprints = ranks.on_first_rank(lambda: _inspect_files(given))
+    inherited = inherit_training_data([*sources, resume])
+    # Runs that began before version 1.11 keep training on the images that both sets share.
+    is_separated = not resume or read_checkpoint(resume).get("is_separated", False)
+
+    is_disjoint, separated = True, {}
+    for name, dataset in validation_sets.items():
+        split = separate(train_set, dataset, only_warns=not is_separated)
+        train_set, separated[name] = split.train_set, _thin_out(split.val_set, max_validation_frames)
+        if name == scored_name:
+            is_disjoint = split.is_disjoint and _is_unseen(split.val_set, inherited)
+
+    scored_set = separated.get(scored_name)
+    checked = {TRAIN_SET: train_set, scored_name: scored_set}
+    return TrainingData(
+        train_set=train_set,
+        validation_sets=separated,
+        scored_name=scored_name,
+        is_disjoint=is_disjoint,
+        image_areas=image_areas,
+        spixel_area=ranks.on_first_rank(lambda: _check_ground_truth(checked, is_resumed=bool(resume))),
+        fingerprints=fingerprints,
+        description={
+            "image_names_sha256": fingerprints,
+            "validation_images": scored_set.image_names if isinstance(scored_set, FileDataset) else [],
+            "is_separated": is_separated,
+            "initial_training_data": inherit_training_data(sources) if resume else inherited,
+            **describe_training_data(train_set, inherited),
+        },
+    )
+
+
+def _inspect_files(datasets: Datasets) -> tuple[dict[str, dict[str, int]], dict[str, str]]:
+    """Return the area of each image by dataset, and the fingerprint of each dataset of files."""
+    areas, fingerprints = {}, {}
+    for name, dataset in datasets.items():
+        if len(dataset) == 0:
+            raise InputError(f"the dataset {name} has no images")
+        shapes: Mapping[str, tuple] = {"the first image": check_image(dataset[0]).image_rgb.shape[:2]}
+        if isinstance(dataset, FileDataset):
+            shapes = dataset.image_shapes()
+            fingerprints[name] = f"names+sizes:{fingerprint(dataset)}"
+        areas[name] = {image: math.prod(shape) for image, shape in shapes.items()}
+    return areas, fingerprints
+
+
+def _thin_out(videos: Any, max_frames: int | None) -> Any:
+    """Return about `max_frames` evenly spaced frames of videos, and at least one frame of each video."""
+    if max_frames is None:
+        return videos
+    step, scenes = math.ceil(len(videos) / max_frames), videos.scenes
+    return videos.subset([idx for idx in range(len(videos)) if (idx - scenes.index(scenes[idx])) % step == 0])
+
+
+def _is_unseen(val_set: Any, inherited: Sequence[str]) -> bool:
+    """Return False, and warn, if the initial or the resumed checkpoint was trained on validation images."""
+    n_seen = count_seen_files(val_set, inherited) if isinstance(val_set, FileDataset) else 0
+    if n_seen:
+        text = "the weights were already trained on %d validation images, so the scores are optimistic"
+        logger.warning(text, n_seen)
+    return n_seen == 0
+
+
+def _check_ground_truth(datasets: Datasets, *, is_resumed: bool) -> float:
+    """Report datasets of files whose ground truth is useless or doubtful; return their `spixel_area`."""
+    for name, dataset in datasets.items():
+        if isinstance(dataset, FileDataset) and not has_objects(dataset):
+            text = (
+                f"the ground truth of the dataset {name} has no object: each of its {len(dataset)} images, "
+                f"such as {dataset.image_names[0]}, has one label or none; annotate or remove these images"
+            )
+            if getattr(dataset, "ignore_label", None) is not None:
+                text += ", or omit `ignore_label`"
+            if not is_resumed:
+                raise InputError(text)
+            logger.warning("%s", text)
+    folders = {name: each for name, each in datasets.items() if isinstance(each, FolderDataset)}
+    return math.inf if is_resumed else survey_objects(folders)
