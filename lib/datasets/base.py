@@ -62,14 +62,14 @@ class FileDataset(Dataset[SegmentedImage]):
     extras: Sequence[FlowOfFrame | ChannelFiles] = ()
 
     @property
-    def sequences(self) -> Sequence[Any]:
+    def sequence_keys(self) -> Sequence[Any]:
         """The numbered sequence to which each image belongs, which is a video if `has_videos` is True."""
         return [_split_frame_number(file)[0] for file in self.image_files]
 
     @property
     def scenes(self) -> Sequence[Any]:
         """The independent sample to which each image belongs: its numbered sequence, or its own index."""
-        sequences = self.sequences
+        sequences = self.sequence_keys
         return sequences if len(set(sequences)) >= _MIN_HELD_OUT or self.has_videos else range(len(self))
 
     @cached_property

@@ -94,7 +94,7 @@ class DAVISDataset(FileDataset):
             ]
 
     @property
-    def sequences(self) -> list[Path]:
+    def sequence_keys(self) -> list[Path]:
         return [file.parent for file in self.image_files]
 
     def name_of(self, image_file: Path) -> str:

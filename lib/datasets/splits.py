@@ -131,8 +131,8 @@ def _find_copies(dataset: FileDataset, other: FileDataset) -> list[bool]:
 
 def _find_shared_scenes(dataset: FileDataset, other: FileDataset) -> list[bool]:
     """Return for each image whether it, or any frame of its video, is in the `other` dataset."""
-    is_copy, videos = _find_copies(dataset, other), dataset.sequences
-    shared = set(videos).intersection(other.sequences).union(compress(videos, is_copy))
+    is_copy, videos = _find_copies(dataset, other), dataset.sequence_keys
+    shared = set(videos).intersection(other.sequence_keys).union(compress(videos, is_copy))
     if not shared or not dataset.has_videos:
         return is_copy
     return [video in shared for video in videos]

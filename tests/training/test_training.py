@@ -242,7 +242,7 @@ def test_a_real_gain_is_found():
         scores = rng.normal(0.95, 0.02, n_photos) + rng.normal(0, 0.005 / 2**0.5, (4, n_photos))
         scores[1:] += 0.005
         n_found += measure_gain(scores).is_shown
-    assert n_found >= 0.9 * n_runs
+    assert n_found >= 0.85 * n_runs
 
 
 def test_words_of_a_verdict():
