@@ -190,7 +190,7 @@ def run_advised_command(caplog):
     """Run the command of the last line, and return the number of superpixels in each saved label map."""
     _, *options = shlex.split(caplog.messages[-1].rpartition(": python ")[2])
     segment.main(options)
-    return {file.stem: len(np.unique(np.load(file))) for file in Path("log/superpixels").rglob("*.npy")}
+    return [len(np.unique(np.load(file))) for file in sorted(Path("log/superpixels").rglob("*.npy"))]
 
 
 def test_the_last_line_segments_the_folder_at_the_validated_scale(caplog):
@@ -198,7 +198,7 @@ def test_the_last_line_segments_the_folder_at_the_validated_scale(caplog):
         write_objects(name, make_cells((160, 192)), root=root)
     train("--data_root data")
     assert read_log(Path("log/log.jsonl"))[-1]["val_n_spixels"] == 240
-    assert run_advised_command(caplog) == {"a": 240, "b": 240}
+    assert run_advised_command(caplog) == [240, 240]  # The masks are not segmented.
 
 
 def test_images_of_several_sizes_are_validated_at_one_superpixel_size(caplog):
@@ -208,4 +208,4 @@ def test_images_of_several_sizes_are_validated_at_one_superpixel_size(caplog):
     train("--resume auto --train_iter 2")
     validations = [line for line in read_log(Path("log/log.jsonl")) if "score" in line]
     assert [line["val_n_spixels"] for line in validations] == [102, 102]  # for a width of 11 pixels
-    assert run_advised_command(caplog) == {"a": 102, "b": 254, "c": 254}
+    assert run_advised_command(caplog) == [102, 254, 254]
