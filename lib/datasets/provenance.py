@@ -56,12 +56,16 @@ def count_seen_files(dataset: FileDataset, keys: Iterable[str]) -> int:
     return sum(_file_key(file) in trained for file in dataset.image_files) if trained else 0
 
 
+def find_trained_images(checkpoint: Path | str, dataset: FileDataset) -> list[bool]:
+    """Return for each image of a dataset whether a checkpoint was trained on it."""
+    trained = _training_keys(checkpoint) if Path(checkpoint).is_file() else set()
+    return [not trained.isdisjoint(keys) for keys in _image_keys(dataset)]
+
+
 def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: FileDataset, title: str) -> None:
     """Warn for each checkpoint, given by its name in the log, that was trained on images of a dataset."""
-    image_keys = _image_keys(dataset)
     for name, path in checkpoints.items():
-        trained = _training_keys(path)
-        n_seen = sum(not trained.isdisjoint(keys) for keys in image_keys)
+        n_seen = sum(find_trained_images(path, dataset))
         if n_seen:
             text = "%s: %d of %d images belong to the data that %s was trained on; its scores are optimistic"
             logger.warning(text, title, n_seen, len(dataset), name)

@@ -69,7 +69,7 @@ class ImageJob(NamedTuple):
 
 
 def plan_jobs(
-    options: ImageOptions, find_extras: FindExtras | None = None
+    options: ImageOptions, find_extras: FindExtras | None = None, *, skipped: Collection[Path] = ()
 ) -> tuple[list[ImageJob], dict[Path, str], Path | None]:
     """Find the images that the options name, and plan the output files of each.
 
@@ -79,7 +79,7 @@ def plan_jobs(
     An output is a file, a folder, or a path in which `{name}` stands for the image. The name is the path
     below the given folder, without its file extension. If two images would share a name, it is the path below
     all given folders, with the extension if necessary. Masks, extra channels and outputs are never taken for
-    images; see `lib.files.places`.
+    images, and neither are the `skipped` files; see `lib.files.places`.
 
     Raises `InputError` if no image is found, or if an output cannot be written, is another file of the run,
     or would become a frame next to an image with flow.
@@ -99,9 +99,10 @@ def plan_jobs(
     constraints = [*options.within, *options.focus, *filter(None, [options.mask])]
     places = [*channels, *constraints]
     if not is_single:
+        others = set(map(_real_path, skipped))
         images = leave_out_files(roots, [*map(str, folders), *constraints], set(roots.values()))
         images = leave_out_channels(images, channels, set(roots.values()))
-        roots = {file: roots[file] for file in _skip_label_maps(images)}
+        roots = {file: roots[file] for file in _skip_label_maps(images) if _real_path(file) not in others}
     if not roots:
         text = f"{' '.join(options.image)}: no image found outside the folders of outputs and masks"
         raise InputError(text, parameter="images")

@@ -1,0 +1,202 @@
+"""From a few annotated images to class masks and a table, on generated cells with known areas."""
+
+import csv
+import logging
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tifffile
+from PIL import Image
+
+import classify_superpixels
+import train_base_model
+from lib.datasets.classes import find_classes
+from lib.datasets.folder import FolderDataset
+from lib.outputs.annotations import objects_to_coco, objects_to_labelme
+from lib.runtime.errors import InputError, RunError
+
+COLORS = np.array([(25, 25, 35), (220, 70, 60), (70, 110, 230)])  # background, and two kinds of cells
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    for folder in ("annotated", "others"):
+        Path(folder).mkdir()
+
+
+def draw_cells(seed, kinds=(1, 2, 1, 2)):
+    """Return an image of separate cells, the number of each cell, and the kind of each pixel."""
+    rng, (rows, cols) = np.random.default_rng(seed), np.indices((72, 96))
+    cells = np.zeros(rows.shape, np.uint8)
+    for number, place in enumerate(rng.permutation(6)[: len(kinds)], start=1):
+        row, col = np.array([18 + 36 * (place // 3), 16 + 32 * (place % 3)]) + rng.integers(-2, 3, 2)
+        cells[np.hypot(rows - row, cols - col) < rng.uniform(9, 12)] = number
+    classes = np.uint8([0, *kinds])[cells]
+    return np.uint8((COLORS[classes] + rng.normal(0, 3, (72, 96, 3))).clip(0, 255)), cells, classes
+
+
+def annotate(seed, kinds=(1, 2, 1, 2), form="values", folder="annotated"):
+    image, cells, classes = draw_cells(seed, kinds)
+    path, names = (
+        Path(folder, f"image_{'abcdefghijklm'[seed]}.tif"),
+        [("", "red", "blue")[kind] for kind in kinds],
+    )
+    tifffile.imwrite(path, image)
+    if form == "labelme":
+        path.with_suffix(".json").write_text(objects_to_labelme(np.int32(cells) - 1, names, path.name))
+    elif form == "coco":
+        path.with_suffix(".json").write_text(objects_to_coco(np.int32(cells) - 1, names, path.name))
+    else:
+        colors = np.uint8([(0, 0, 0), (255, 255, 0), (128, 0, 0)])
+        maps = {"values": 7 * classes, "colors": colors[classes], "instances": cells}
+        maps["scribbles"] = (classes + 1) * (np.arange(72)[:, None] % 12 == 6)
+        Image.fromarray(np.uint8(maps[form])).save(path.with_suffix(".png"))
+
+
+def classify(*options, model="none"):
+    return classify_superpixels.main(
+        ["others", "--data_root=annotated", f"--weights={model}", "--spixel_size=8", *options]
+    )
+
+
+def read_table():
+    with open("classes/classes.csv", encoding="utf-8-sig", newline="") as file:
+        return {(row["image"], row["class"]): row for row in csv.DictReader(file)}
+
+
+@pytest.mark.parametrize(
+    ("form", "values", "names"),
+    [
+        ("values", (0, 7, 14), ["background", "class 7", "class 14"]),
+        ("colors", (0, 2, 1), ["background", "#800000", "#ffff00"]),
+        ("labelme", (0, 2, 1), ["background", "blue", "red"]),
+        ("coco", (0, 2, 1), ["background", "blue", "red"]),
+        ("scribbles", (1, 2, 3), ["class 1", "class 2", "class 3"]),
+    ],
+)
+def test_a_class_keeps_its_identity_although_images_lack_it(form, values, names):
+    for seed, kinds in enumerate([(1, 1, 1), (2, 2, 2), (2, 1, 1, 2)]):
+        annotate(seed, kinds, form)
+    image, _, classes = draw_cells(9)
+    Image.fromarray(image).save("others/a.png")
+    ious = classify(*(["--ignore_label=0"] if form == "scribbles" else []))
+    assert list(ious) == names
+    assert min(ious.values()) > 0.9
+    assert np.mean(np.asarray(Image.open("classes/masks/a.png")) == np.take(values, classes)) > 0.98
+    assert not np.array_equal(
+        np.asarray(Image.open("classes/overlays/a.png"))[classes > 0], image[classes > 0]
+    )
+
+
+@pytest.mark.parametrize(
+    ("form", "images", "names"),
+    [
+        ("instances", [(1, 1, 1), (1, 1, 1)], ["background", "object"]),
+        ("instances", [(1, 2), (2, 1, 1), (1, 1, 2, 2)], ["background", "object"]),
+        ("instances", [(1, 2, 1, 2, 1)], ["background", "object"]),
+        ("values", [(1, 2), (2, 1), (1, 2)], ["background", "class 7", "class 14"]),
+    ],
+)
+def test_instances_are_told_from_classes_with_one_object(form, images, names):
+    for seed, kinds in enumerate(images):
+        annotate(seed, kinds, form)
+    assert find_classes(FolderDataset(Path("annotated"))).names == names
+
+
+def test_a_geotiff_keeps_its_place_and_the_table_its_stored_values():
+    rasterio = pytest.importorskip("rasterio")
+    place = {"crs": "EPSG:32632", "transform": rasterio.Affine(2, 0, 500_000, 0, -2, 5_000_000)}
+    for path, seed in (("annotated/a.tif", 0), ("others/=b.tif", 1)):
+        image, _, classes = draw_cells(seed)
+        stored = 10 * np.uint16(image).transpose(2, 0, 1) + 20_000
+        stored[:, :2] = 0
+        with rasterio.open(path, "w", "GTiff", 96, 72, 3, dtype="uint16", nodata=0, **place) as file:
+            file.write(stored)
+    Path("annotated/a.json").write_text(
+        objects_to_labelme(np.int32(draw_cells(0)[2]) - 1, ["MARCH1", "007"], "a.tif")
+    )
+    assert classify() == {}  # A single image cannot be held out.
+    with rasterio.open("classes/masks/=b.tif") as file:
+        assert (file.crs, file.transform) == tuple(place.values())
+        np.testing.assert_array_equal(file.read_masks(1)[:, 0] == 0, np.arange(72) < 2)
+    table = read_table()
+    assert list(table) == [("'=b.tif", name) for name in ("background", "'007", "'MARCH1")]
+    row = table["'=b.tif", "'MARCH1"]
+    assert float(row["area"]) == pytest.approx(4 * np.sum(classes == 1), rel=0.03)
+    assert float(row["mean_1"]) == pytest.approx(22_200, abs=60)
+    assert row["n_objects"] == "2"
+
+
+def test_an_extra_channel_tells_classes_of_one_color_apart():
+    Path("heat").mkdir()
+    for seed, folder in enumerate([*4 * ["annotated"], "others"]):
+        image, cells, _ = draw_cells(seed, (1, 1, 1, 1))
+        classes = np.uint8([0, 1, 2, 1, 2])[cells]
+        Image.fromarray(image).save(f"{folder}/{'abcde'[seed]}.tif")
+        Image.fromarray(classes).save(f"{folder}/{'abcde'[seed]}.png")
+        np.save(f"heat/{'abcde'[seed]}.npy", 20.0 + 5 * (classes == 2))
+    assert classify("--extra", "heat")["class 2"] > 0.9 > 0.7 > classify()["class 2"]
+
+
+def test_a_test_folder_is_only_evaluated(caplog):
+    for folder in ("annotated/train", "annotated/test"):
+        Path(folder).mkdir()
+    annotate(0, folder="annotated/train")
+    annotate(1, folder="annotated/test")
+    swapped = np.uint8([0, 14, 7])[draw_cells(1)[2]]
+    Image.fromarray(swapped).save("annotated/test/image_b.png")
+    Image.fromarray(draw_cells(1)[0]).save("others/a.png")
+    with caplog.at_level(logging.INFO):
+        assert classify()["class 7"] < 0.05
+    assert "IoU on 1 test images" in caplog.text
+    assert np.mean(np.asarray(Image.open("classes/masks/a.png")) == 7 * draw_cells(1)[2]) > 0.98
+
+
+def test_bad_input_is_named():
+    annotate(0, kinds=())
+    Image.fromarray(draw_cells(1)[0]).save("others/a.png")
+    with pytest.raises(InputError, match="needs two classes"):
+        classify()
+    annotate(0)
+    Path("others/b.png").write_text("damaged")
+    with pytest.raises(RunError, match="1 of the images failed"):
+        classify(model="fast_flow")
+    assert {image for image, _ in read_table()} == {"a.png"}
+
+
+@pytest.mark.integration
+def test_the_whole_way_from_clicks_to_areas(caplog):
+    import demo_app
+
+    for seed in range(4):
+        image, cells, classes = draw_cells(seed)
+        path = Path(f"annotated/image_{'abcd'[seed]}.png")
+        Image.fromarray(image).save(path)
+        clicks = []
+        for number in range(1, 5):
+            y, x = np.argwhere(cells == number).mean(axis=0).astype(int)
+            clicks += ["--click", f"positive:{x},{y}:{('red', 'blue')[classes[y, x] - 1]} {number}"]
+        demo_app.main(
+            [
+                f"--image={path}",
+                "--nspix=40",
+                *clicks,
+                "--format=labelme",
+                f"--out={path.with_suffix('.json')}",
+            ]
+        )
+    options = "--data_root=annotated --recipe=adapt --hold_out=2 --train_iter=10 --crop_size=64 --nworkers=0 --out_dir=log"
+    train_base_model.main(options.split())
+    scenes = {f"{seed}.png": draw_cells(seed, (1, 1, 1, 2, 2)) for seed in (7, 8)}
+    for name, (image, *_) in scenes.items():
+        Image.fromarray(image).save(f"others/{name}")
+    with caplog.at_level(logging.INFO):
+        classify(model="log/best_model.pth")
+    assert "IoU on 2 cross-validated images" in caplog.text  # The other two trained the model.
+    table = read_table()
+    for name, (_, _, classes) in scenes.items():
+        for kind, class_name, n_objects in ((1, "red", "3"), (2, "blue", "2")):
+            assert float(table[name, class_name]["area"]) == pytest.approx(np.sum(classes == kind), rel=0.05)
+            assert table[name, class_name]["n_objects"] == n_objects
