@@ -1,6 +1,6 @@
 """Predict a class mask for each image of a folder, from a few annotated images.
 
-A random forest is fitted on the superpixels of --data_root in each run, which takes seconds. A model that was
+A classifier is fitted on the superpixels of --data_root in each run, which takes seconds. A model that was
 trained with --recipe adapt gives the best masks. The table classes.csv measures each class in each image.
 """
 

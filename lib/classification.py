@@ -1,18 +1,18 @@
-"""Turn superpixels into class masks, with a random forest that is fitted on annotated images."""
+"""Turn superpixels into class masks, with a forest of decision trees that is fitted on annotated images."""
 
 from collections.abc import Sequence
 from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
-from sklearn.ensemble import RandomForestClassifier
+from sklearn.ensemble import ExtraTreesClassifier
 
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.superpixels import Superpixels
 
-_N_TREES = 100
+_N_TREES = 100  # Extremely randomized trees are as accurate as a random forest here, and faster to fit.
 _MAX_SAMPLES = 30_000  # superpixels per tree, which keeps a fit within seconds
 _N_FOLDS = 5
 
@@ -38,19 +38,19 @@ def count_classes(regions: Superpixels, classes: np.ndarray, n_classes: int) -> 
     return np.bincount(pairs, minlength=len(regions.sizes) * n_classes).reshape(-1, n_classes)
 
 
-def fit_classifier(examples: Sequence[Example]) -> RandomForestClassifier:
+def fit_classifier(examples: Sequence[Example]) -> ExtraTreesClassifier:
     """Fit a classifier that predicts the most frequent class of a superpixel. It skips void superpixels."""
     features, counts = (np.concatenate(column) for column in zip(*examples, strict=True))
     is_labeled = counts.any(axis=1)
     if not is_labeled.any():
         raise InputError("the ground truth has only void pixels; check `ignore_label`")
     n_samples = min(int(is_labeled.sum()), _MAX_SAMPLES)
-    forest = RandomForestClassifier(_N_TREES, max_samples=n_samples, n_jobs=-1, random_state=0)
+    forest = ExtraTreesClassifier(_N_TREES, bootstrap=True, max_samples=n_samples, n_jobs=-1, random_state=0)
     forest.fit(features[is_labeled], counts[is_labeled].argmax(axis=1))
     return forest.set_params(n_jobs=1)  # Threads would add up the trees in any order.
 
 
-def count_confusions(classifier: RandomForestClassifier, examples: Sequence[Example]) -> np.ndarray:
+def count_confusions(classifier: ExtraTreesClassifier, examples: Sequence[Example]) -> np.ndarray:
     """Return the number of pixels for each predicted class and each true class, (n_classes, n_classes)."""
     features, counts = (np.concatenate(column) for column in zip(*examples, strict=True))
     return np.eye(counts.shape[1], dtype=np.int64)[classifier.predict(features)].T @ counts

@@ -7,12 +7,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tifffile
+import torch
 from PIL import Image
 
 import classify_superpixels
 import train_base_model
 from lib.datasets.classes import find_classes
 from lib.datasets.folder import FolderDataset
+from lib.datasets.provenance import describe_training_data
+from lib.files.weights import read_checkpoint, shipped_weights
 from lib.outputs.annotations import objects_to_coco, objects_to_labelme
 from lib.runtime.errors import InputError, RunError
 
@@ -154,6 +157,18 @@ def test_a_test_folder_is_only_evaluated(caplog):
     assert np.mean(np.asarray(Image.open("classes/masks/a.png")) == 7 * draw_cells(1)[2]) > 0.98
 
 
+@pytest.mark.parametrize(("n_trained", "message"), [(2, "IoU on 1 cross-validated images"), (3, "no IoU")])
+def test_images_that_trained_the_model_are_not_evaluated(caplog, n_trained, message):
+    for seed in range(3):
+        annotate(seed)
+    Image.fromarray(draw_cells(9)[0]).save("others/a.png")
+    trained = describe_training_data(FolderDataset(Path("annotated")).subset(range(n_trained)), [])
+    torch.save(read_checkpoint(shipped_weights("small")) | trained, "adapted.pth")
+    with caplog.at_level(logging.INFO):
+        classify(model="adapted.pth")
+    assert message in caplog.text
+
+
 def test_bad_input_is_named():
     annotate(0, kinds=())
     Image.fromarray(draw_cells(1)[0]).save("others/a.png")
@@ -167,7 +182,7 @@ def test_bad_input_is_named():
 
 
 @pytest.mark.integration
-def test_the_whole_way_from_clicks_to_areas(caplog):
+def test_the_whole_way_from_clicks_to_areas():
     import demo_app
 
     for seed in range(4):
@@ -187,14 +202,13 @@ def test_the_whole_way_from_clicks_to_areas(caplog):
                 f"--out={path.with_suffix('.json')}",
             ]
         )
-    options = "--data_root=annotated --recipe=adapt --hold_out=2 --train_iter=10 --crop_size=64 --nworkers=0 --out_dir=log"
-    train_base_model.main(options.split())
+    train_base_model.main(
+        ["--data_root=annotated", "--recipe=adapt", "--train_iter=10", "--crop_size=64", "--out_dir=log"]
+    )
     scenes = {f"{seed}.png": draw_cells(seed, (1, 1, 1, 2, 2)) for seed in (7, 8)}
     for name, (image, *_) in scenes.items():
         Image.fromarray(image).save(f"others/{name}")
-    with caplog.at_level(logging.INFO):
-        classify(model="log/best_model.pth")
-    assert "IoU on 2 cross-validated images" in caplog.text  # The other two trained the model.
+    classify(model="log/best_model.pth")
     table = read_table()
     for name, (_, _, classes) in scenes.items():
         for kind, class_name, n_objects in ((1, "red", "3"), (2, "blue", "2")):
