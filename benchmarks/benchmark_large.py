@@ -143,7 +143,7 @@ def main(argv: Sequence[str] | None = None) -> list[Result]:
     import_rasterio()
     images = [read_image(file) for file in BSDSDataset(args.bsds_root, "test").image_files]
     images = [np.rot90(image) if image.shape[0] > image.shape[1] else image for image in images]
-    results = []
+    results: list[Result] = []
     print(
         "| method | megapixels | workers | seconds | GB | seams |\n| --- | ---: | ---: | ---: | ---: | ---: |"
     )

@@ -93,8 +93,8 @@ def _segment(
 
 
 def _find_whole_outputs(files: OutputFiles, options: ImageOptions) -> OutputFiles:
-    """Return the files that are written from the whole label map. Simplified outlines must share borders."""
-    by_window = {"overlay": _TIFF_SUFFIXES, "labels": _TIFF_SUFFIXES}
+    """Return the files that are written from the whole label map. Simplifying needs all outlines at once."""
+    by_window: dict[str, tuple[str, ...]] = {"overlay": _TIFF_SUFFIXES, "labels": _TIFF_SUFFIXES}
     if not options.style.tolerance:
         by_window["outlines"] = (".gpkg",)
     paths = {kind: path for kind, path in files._asdict().items() if path is not None}

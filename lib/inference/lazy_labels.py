@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from itertools import accumulate, groupby
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -92,15 +93,11 @@ def segment_in_tiles(
         tile.cell: delayed(replace)(result, first=first)
         for tile, result, first in zip(tiles, results, firsts, strict=False)
     }
-    rows = []
-    for _, of_row in groupby(tiles, key=lambda tile: tile.cell[0]):
-        rows.append([])
-        for tile in of_row:
-            labels = delayed(assemble)(
-                tile.core, [numbered[at] for at in tile.neighborhood if at in numbered]
-            )
-            rows[-1].append(da.from_delayed(labels, shape_of(tile.core), np.int32))
-    return da.block(rows)
+    rows = defaultdict(list)
+    for tile in tiles:
+        labels = delayed(assemble)(tile.core, [numbered[at] for at in tile.neighborhood if at in numbered])
+        rows[tile.cell[0]].append(da.from_delayed(labels, shape_of(tile.core), np.int32))
+    return da.block(list(rows.values()))
 
 
 def _check_arrays(image: Any, extra: Any, mask: Any) -> tuple[tuple[int, int], bool]:

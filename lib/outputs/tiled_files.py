@@ -97,7 +97,7 @@ def write_tiled_overlay(
     _write_tiff(to, strips, (*result.shape, 3), np.dtype(np.uint8), extratags=tags, photometric="rgb")
 
 
-def write_tiled_polygons(result: TiledResult, project: Path, scheduler: Scheduler, to: Path) -> None:
+def write_tiled_polygons(result: TiledResult, project: Path | None, scheduler: Scheduler, to: Path) -> None:
     """Write a GeoPackage as `to_polygon_layer` does. Each tile traces and measures its own superpixels."""
     place, tasks = read_place(result.file), []
     for tile in filter(lambda tile: tile.n_spixels, result.tiles):

@@ -49,9 +49,11 @@ def open_scheduler(address: str | None, n_threads: int) -> Iterator[Scheduler]:
             yield Scheduler(partial(_compute_locally, pool))
         return
     from distributed import Client  # takes time to load
+    from distributed.comm import get_address_host_port
 
     logging.getLogger("distributed").setLevel(logging.CRITICAL)  # Failures are reported in one line.
     try:
+        get_address_host_port(address)  # A client with a malformed address cannot be closed.
         client = Client(address, timeout=_TIMEOUT, set_as_default=False)
     except (OSError, ValueError) as error:
         raise InputError(f"{address}: cannot connect ({error})", parameter="scheduler") from error
