@@ -18,10 +18,10 @@ def merge_cost(graph: RegionGraph) -> np.ndarray:
     merge. The boundary map does not scale the terms for color and position. A spot that the detector misses
     therefore survives, and flat areas get compact superpixels.
     """
-    squares, start = graph.squared_differences(), graph.position.start
-    color = squares[:, start - 3 : start].sum(axis=1)
-    position = squares[:, graph.position].sum(axis=1)
-    squares[:, graph.position] = 0
+    squares, columns = graph.squared_differences(), graph.columns
+    color = squares[:, columns.color].sum(axis=1)
+    position = squares[:, columns.position].sum(axis=1)
+    squares[:, columns.position] = 0
     distance = np.sqrt(squares.sum(axis=1))
     boundary = graph.boundary_strengths() ** (BOUNDARY_POWER * graph.contour_weight)
     thickness = np.minimum(graph.thinner_widths() / graph.settings.thin_width, 1) ** THINNESS_POWER
@@ -43,7 +43,7 @@ def ward_cost(graph: RegionGraph) -> np.ndarray:
     """
     one, other = graph.sizes.take(graph.edges)
     costs = one * other / (one + other) * graph.squared_differences().sum(axis=1)
-    if graph.borders is None:
+    if graph.boundaries.log_strengths is None:
         return costs
     costs *= graph.boundary_strengths() ** (1.5 * graph.contour_weight)
     costs *= np.minimum(graph.thinner_widths() / graph.settings.thin_width, 1)

@@ -98,7 +98,11 @@ def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
     """
     if not np.isfinite(graph.means).all():
         raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
-    compute_cost = ward_cost if graph.settings.downsampling == 1 or graph.borders is None else merge_cost
+    compute_cost = (
+        ward_cost
+        if graph.settings.downsampling == 1 or graph.boundaries.log_strengths is None
+        else merge_cost
+    )
     graph = graph._replace(**{name: copy(getattr(graph, name)) for name in ("sizes", *_AVERAGED)})
     n_regions = len(graph.sizes)
     rank, n_before = 0, 0  # n_before counts the merges of lower ranks
@@ -153,9 +157,9 @@ def _contract(graph: RegionGraph, kept: np.ndarray, absorbed: np.ndarray) -> Reg
     target[absorbed] = kept
     edges = target.take(graph.edges)
     is_edge = edges[0] != edges[1]
-    borders = None if graph.borders is None else graph.borders.compress(is_edge, axis=1)
-    edges, borders = combine_edges(edges.compress(is_edge, axis=1), len(sizes), borders)
-    return graph._replace(edges=edges, borders=borders)
+    boundaries = graph.boundaries.apply(lambda sums: sums.compress(is_edge))
+    edges, boundaries = combine_edges(edges.compress(is_edge, axis=1), len(sizes), boundaries)
+    return graph._replace(edges=edges, boundaries=boundaries)
 
 
 def _rank_merges(graph: RegionGraph, edges: np.ndarray) -> np.ndarray:

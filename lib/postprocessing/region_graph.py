@@ -1,5 +1,6 @@
 """The region adjacency graph: connected regions, their mean features, and the boundaries between them."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -24,18 +25,46 @@ _MAX_FLOAT32_PIXELS = 2**16  # most pixels that are summed in float32; beyond th
 BOUNDARY_OFFSET = 0.05  # is added to the boundary map, so that its geometric mean is never 0
 
 
+class Boundaries(NamedTuple):
+    """Sums along the boundary that the two regions of each edge share, each (E,) float64."""
+
+    lengths: np.ndarray  # in pixel sides
+    log_strengths: np.ndarray | None = None  # sum of log(0.05 + boundary map); None without a boundary map
+    # That sum for interactive segmentation, if it differs because extra channels add to the boundary map
+    log_click_strengths: np.ndarray | None = None
+
+    def apply(self, function: Callable[[np.ndarray], np.ndarray]) -> "Boundaries":
+        """Apply a function to each of the sums that are present."""
+        return Boundaries._make(None if sums is None else function(sums) for sums in self)
+
+
+class Columns(NamedTuple):
+    """The columns of `RegionGraph.means`. The defaults apply to a base model with 15 learned features."""
+
+    learned: slice = slice(0, 15)  # output of the feature network
+    color: slice = slice(15, 18)  # scaled L, a, b
+    position: slice = slice(18, 20)  # scaled row and column
+    extra: slice = slice(20, 20)  # the embedding and the features of extra channels
+    merge_only: slice = slice(20, 20)  # features that are not clustered, such as surface normals
+
+    @classmethod
+    def from_counts(cls, n_learned: int, n_pixel_features: int) -> "Columns":
+        """Return the columns for a number of learned features, and a total number of clustered features."""
+        color = slice(n_learned, n_learned + 3)
+        position = slice(color.stop, color.stop + 2)
+        extra = slice(position.stop, n_pixel_features)
+        return cls(slice(0, n_learned), color, position, extra, slice(n_pixel_features, None))
+
+
 class RegionGraph(NamedTuple):
     """Region adjacency graph: connected regions, their mean features, and the boundaries between them."""
 
     leaves: np.ndarray  # (H, W), int32: 4-connected, numbered by first pixel; -1 outside the mask
     sizes: np.ndarray  # (n_regions,), float64, pixels
-    # (n_regions, C + K), float64: mean pixel features, then features that count only in the cost of a merge
-    means: np.ndarray
+    means: np.ndarray  # (n_regions, C + K), float64: mean features, whose parts `columns` names
     edges: np.ndarray  # (2, E), int64: pairs of adjacent regions, the smaller index first
-    # (2 or 3, E), float64: length of each shared boundary, and the sum of log(0.05 + boundary map) along it.
-    # With extra channels, a third row has that sum for interactive segmentation. None without a boundary map.
-    borders: np.ndarray | None = None
-    position: slice = slice(18, 20)  # channels of `means`; the color is in the three channels before them
+    boundaries: Boundaries
+    columns: Columns = Columns()
     settings: PipelineSettings = PipelineSettings()  # as resolved for this image
     contour_weight: float = 1.0  # see `MergeSettings`
     objects: np.ndarray | None = None  # (n_regions,), int32: component of the mask constraints
@@ -58,15 +87,23 @@ class RegionGraph(NamedTuple):
         return np.einsum("etc,etc->ec", differences, differences)
 
     def boundary_strengths(self) -> np.ndarray:
-        """Return the geometric mean of 0.05 + the boundary map along each edge, (E,)."""
-        assert self.borders is not None
-        return np.exp(self.borders[1] / self.borders[0])
+        """Return the geometric mean of 0.05 + the boundary map along each edge, (E,); 1 without a map."""
+        if self.boundaries.log_strengths is None:
+            return np.ones(self.edges.shape[1])
+        return np.exp(self.boundaries.log_strengths / self.boundaries.lengths)
+
+    def perimeters(self) -> np.ndarray:
+        """Return the length of the boundary of each region with other regions, (n_regions,); at least 1."""
+        first, second = (np.bincount(ends, self.boundaries.lengths, len(self.sizes)) for ends in self.edges)
+        return np.maximum(first + second, 1)
+
+    def widths(self) -> np.ndarray:
+        """Return the width of each region, 2 area / perimeter, (n_regions,). A square has half its side."""
+        return 2 * self.sizes / self.perimeters()
 
     def thinner_widths(self) -> np.ndarray:
-        """Return the width, 2 area / perimeter, of the thinner region of each edge, (E,)."""
-        assert self.borders is not None
-        perimeters = sum(np.bincount(ends, self.borders[0], len(self.sizes)) for ends in self.edges)
-        return np.minimum(*(2 * self.sizes / np.maximum(perimeters, 1)).take(self.edges))
+        """Return the width of the thinner region of each edge, (E,)."""
+        return np.minimum(*self.widths().take(self.edges))
 
 
 def build_region_graph(
@@ -152,7 +189,7 @@ def rebuild_graph(
         )
     order = order_by_first(components)
     leaves, old = number_by_first(components, order), old[order]
-    edges, borders = _find_edges(leaves, len(old), graph.contours, graph.extra_contours, factor)
+    edges, boundaries = _find_edges(leaves, len(old), graph.contours, graph.extra_contours, factor)
 
     def reorder(values: np.ndarray | None) -> np.ndarray | None:
         """Give each new region the values of the old region that it came from."""
@@ -163,7 +200,7 @@ def rebuild_graph(
         sizes=np.bincount(leaves.ravel() - OUTSIDE)[1:].astype(np.float64),
         means=graph.means[old],
         edges=edges,
-        borders=borders,
+        boundaries=boundaries,
         objects=None if object_of is None else object_of[order],
         settled=reorder(settled),
         focus=reorder(graph.focus),
@@ -178,10 +215,10 @@ def _find_edges(
     contours: np.ndarray | None,
     extra_contours: np.ndarray | None,
     factor: int = 1,
-) -> tuple[np.ndarray, np.ndarray | None]:
-    """Return the `edges` and `borders` of a `RegionGraph`, given boundary maps downsampled by `factor`."""
+) -> tuple[np.ndarray, Boundaries]:
+    """Return the `edges` and `boundaries` of a `RegionGraph`, given boundary maps downsampled by `factor`."""
     sides = boundary_pixel_pairs(leaves)
-    borders = None
+    logarithms = []
     if contours is not None:
         indices = sides
         if factor > 1:
@@ -189,29 +226,23 @@ def _find_edges(
             indices = rows // factor * contours.shape[1] + cols // factor
         maps = [contours.take(indices)]
         if extra_contours is not None:
-            # Clicks need probabilities. At larger values, they would leave out the rim of an object.
+            # For clicks, the added map is compressed to less than 1. Larger values would cut off the regions
+            # along the inside of an object boundary from the random walk.
             extra = extra_contours.take(indices)
             maps = [maps[0] + extra, maps[0] + extra / (1 + extra)]
-        logarithms = [np.log(BOUNDARY_OFFSET + np.maximum(*strengths)) for strengths in maps]
-        borders = np.stack([np.ones(sides.shape[1]), *logarithms])
-    return combine_edges(leaves.take(sides), n_regions, borders)
+        logarithms = [np.log(BOUNDARY_OFFSET + np.maximum(*each)).astype(np.float64) for each in maps]
+    return combine_edges(leaves.take(sides), n_regions, Boundaries(np.ones(sides.shape[1]), *logarithms))
 
 
-def combine_edges(
-    pairs: np.ndarray, n_regions: int, borders: np.ndarray | None
-) -> tuple[np.ndarray, np.ndarray | None]:
-    """Sort the pairs (2, n), put the smaller index first, and combine duplicates by summing `borders`."""
+def combine_edges(pairs: np.ndarray, n_regions: int, boundaries: Boundaries) -> tuple[np.ndarray, Boundaries]:
+    """Sort the pairs (2, n), put the smaller index first, and combine duplicates by summing `boundaries`."""
     keys = np.minimum(*pairs).astype(np.int64) * n_regions + np.maximum(*pairs)
-    if borders is None:
-        keys.sort()
-    else:
-        order = np.argsort(keys)
-        keys, borders = keys.take(order), borders.take(order, axis=1)
+    order = np.argsort(keys)
+    keys = keys.take(order)
     is_first = np.ones(len(keys), dtype=bool)  # np.unique is slower: it hashes before it sorts
     np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
     starts = np.flatnonzero(is_first)
-    if borders is not None and len(keys):
-        borders = np.add.reduceat(borders, starts, axis=1)
     keys = keys.take(starts)
     lower = keys // n_regions
-    return np.stack([lower, keys - lower * n_regions]), borders
+    edges = np.stack([lower, keys - lower * n_regions])
+    return edges, boundaries.apply(lambda sums: np.add.reduceat(sums.take(order), starts))

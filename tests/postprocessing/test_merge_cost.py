@@ -6,7 +6,7 @@ import torch
 from skimage.data import coffee
 
 from lib.postprocessing.merge_cost import merge_cost
-from lib.postprocessing.region_graph import build_region_graph
+from lib.postprocessing.region_graph import Columns, build_region_graph
 from lib.runtime.pipeline_settings import PipelineSettings
 from ssn_superpixels import Segmenter
 
@@ -17,7 +17,8 @@ def graph():
     leaves = np.int32([0, 1]).repeat([2, 6])[None].repeat(4, axis=0)
     values = torch.tensor([[0.0, 0, 0, 0, 0, 0, 0], [12, 3, 0, 4, 6, 8, 84]])
     graph = build_region_graph(leaves, values[leaves].movedim(-1, 0), np.full((4, 8), 0.45, np.float32))
-    return graph._replace(position=slice(4, 6), settings=PipelineSettings(thin_width=8), contour_weight=2)
+    columns = Columns.from_counts(n_learned=1, n_pixel_features=7)
+    return graph._replace(columns=columns, settings=PipelineSettings(thin_width=8), contour_weight=2)
 
 
 def test_the_cost_equals_the_formula(graph):
