@@ -1,8 +1,12 @@
-"""The cost of merging two adjacent regions. To try another cost, edit `merge_cost`."""
+"""The cost of merging two adjacent regions. To try another one, pass `merge_cost` to a `Segmenter`."""
+
+from collections.abc import Callable
 
 import numpy as np
 
 from lib.postprocessing.region_graph import RegionGraph
+
+MergeCost = Callable[[RegionGraph], np.ndarray]  # returns a cost of at least 0 for each edge, (E,)
 
 # These constants were chosen on BSDS500 val, and on training data of DAVIS 2016 and NYUv2.
 BOUNDARY_POWER, THINNESS_POWER = 1.3, 2
@@ -12,7 +16,14 @@ THIN_WIDTH = 0.67  # Higher values leave fewer fragments along objects, but lose
 
 
 def merge_cost(graph: RegionGraph) -> np.ndarray:
-    """Return the cost of merging the two regions of each edge, (E,); docs/method.md has the formula.
+    """Return the default cost of merging the two regions of each edge, (E,), for any model and count."""
+    if graph.settings.downsampling == 1 or graph.boundaries.log_strengths is None:
+        return ward_cost(graph)
+    return boundary_cost(graph)
+
+
+def boundary_cost(graph: RegionGraph) -> np.ndarray:
+    """Return the cost of half-resolution models under a boundary map, (E,); docs/method.md has the formula.
 
     Unlike in Ward's linkage, the feature distance is not squared, so a small fragment on a strong edge can
     merge. The boundary map does not scale the terms for color and position. A spot that the detector misses

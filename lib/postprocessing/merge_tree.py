@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from lib.postprocessing.connectivity import OUTSIDE, number_by_first
-from lib.postprocessing.merge_cost import merge_cost, ward_cost
+from lib.postprocessing.merge_cost import MergeCost, merge_cost
 from lib.postprocessing.region_graph import RegionGraph, combine_edges
 from lib.runtime.errors import InputError
 
@@ -84,7 +84,7 @@ class MergeTree:
         return number_by_first(parent[:n_leaves])
 
 
-def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
+def merge_graph(graph: RegionGraph, n_least: int = 1, *, cost_function: MergeCost | None = None) -> MergeTree:
     """Merge regions until no adjacent regions remain, or until `n_least` regions are left.
 
     Each round merges all pairs of mutual nearest neighbors, because the order of distant merges does not
@@ -94,15 +94,12 @@ def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
     Merges are ordered by rank before cost. The rank is 0 within a refined superpixel, 1 within an object of
     the mask constraints, and 2 or 3 across objects.
 
-    Raises an InputError if a mean of the features is not finite.
+    `cost_function` replaces `merge_cost`. It is called once per round, with the graph of that round.
+
+    Raises an InputError if a mean of the features is not finite, or if the costs are invalid.
     """
     if not np.isfinite(graph.means).all():
         raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
-    compute_cost = (
-        ward_cost
-        if graph.settings.downsampling == 1 or graph.boundaries.log_strengths is None
-        else merge_cost
-    )
     graph = graph._replace(**{name: copy(getattr(graph, name)) for name in ("sizes", *_AVERAGED)})
     n_regions = len(graph.sizes)
     rank, n_before = 0, 0  # n_before counts the merges of lower ranks
@@ -110,9 +107,7 @@ def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
     rounds: list[tuple[np.ndarray, ...]] = []  # cost, rank, round, surviving region, absorbed region
     # Indexing with `take` and `compress` keeps the rows of `edges` contiguous, which halves the total time.
     while graph.edges.shape[1] > 0:
-        cost, edges = compute_cost(graph), graph.edges
-        if graph.focus is not None:
-            cost *= 1 + _FOCUS_WEIGHT * np.maximum(*graph.focus.take(edges))
+        cost, edges = _compute_costs(graph, cost_function or merge_cost), graph.edges
         if graph.settled is not None or graph.objects is not None:
             ranks = _rank_merges(graph, edges)
             if ranks.min() > rank:
@@ -143,6 +138,18 @@ def merge_graph(graph: RegionGraph, n_least: int = 1) -> MergeTree:
         node_at[one] = node
     costs = np.maximum.accumulate(cost[order])
     return MergeTree(graph.leaves, np.array(children, dtype=np.int64).reshape(-1, 2), costs)
+
+
+def _compute_costs(graph: RegionGraph, cost_function: MergeCost) -> np.ndarray:
+    """Return the validated cost of each edge, (E,), weighted by the focus."""
+    costs, shape = np.asarray(cost_function(graph), np.float64), (graph.edges.shape[1],)
+    if costs.shape != shape:
+        raise InputError(f"must return one cost per edge, {shape}, got {costs.shape}", parameter="merge_cost")
+    if not costs.min() >= 0:  # With NaN, no edge would be the cheapest, and merging would never end.
+        raise InputError(f"must return costs of at least 0, got {costs.min():g}", parameter="merge_cost")
+    if graph.focus is None:
+        return costs
+    return costs * (1 + _FOCUS_WEIGHT * np.maximum(*graph.focus.take(graph.edges)))
 
 
 def _contract(graph: RegionGraph, kept: np.ndarray, absorbed: np.ndarray) -> RegionGraph:
