@@ -79,6 +79,7 @@ class Plan(NamedTuple):
     n_fine: int  # fine superpixels, before their number is adapted to `pipeline.fine_width`
     merge_pos_scale: float
     contour_weight: float
+    dissolves_rims: bool  # If False, thin fragments are dissolved by their shape alone.
 
 
 class Savings(NamedTuple):
@@ -142,6 +143,7 @@ def make_plan(
         n_fine=n_fine,
         merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
         contour_weight=contour_weight,
+        dissolves_rims=pipeline.downsampling > 1 and not model.is_legacy,
     )
 
 

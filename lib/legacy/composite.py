@@ -39,6 +39,7 @@ class CompositeSSNModel(ReferenceComposite):
 
     stored_name = "composite_1_8"
     takes_descriptors = True
+    is_legacy = True
     encoder_class = GatedEncoder
 
     def _add_extra_networks(self) -> None:

@@ -201,7 +201,7 @@ def rebuild_graph(
         means=graph.means[old],
         edges=edges,
         boundaries=boundaries,
-        objects=None if object_of is None else object_of[order],
+        objects=reorder(graph.objects) if object_of is None else object_of[order],
         settled=reorder(settled),
         focus=reorder(graph.focus),
         tracked_means=reorder(graph.tracked_means),
