@@ -30,10 +30,10 @@ def boundary_cost(graph: RegionGraph) -> np.ndarray:
     therefore survives, and flat areas get compact superpixels.
     """
     squares, columns = graph.squared_differences(), graph.columns
-    color = squares[:, columns.color].sum(axis=1)
-    position = squares[:, columns.position].sum(axis=1)
+    color = _sum_columns(squares[:, columns.color])
+    position = _sum_columns(squares[:, columns.position])
     squares[:, columns.position] = 0
-    distance = np.sqrt(squares.sum(axis=1))
+    distance = np.sqrt(_sum_columns(squares))
     boundary = graph.boundary_strengths() ** (BOUNDARY_POWER * graph.contour_weight)
     thickness = np.minimum(graph.thinner_widths() / graph.settings.thin_width, 1) ** THINNESS_POWER
     one, other = graph.sizes.take(graph.edges)
@@ -53,9 +53,14 @@ def ward_cost(graph: RegionGraph) -> np.ndarray:
     has less than a quarter of the area of the other.
     """
     one, other = graph.sizes.take(graph.edges)
-    costs = one * other / (one + other) * graph.squared_differences().sum(axis=1)
+    costs = one * other / (one + other) * _sum_columns(graph.squared_differences())
     if graph.boundaries.log_strengths is None:
         return costs
     costs *= graph.boundary_strengths() ** (1.5 * graph.contour_weight)
     costs *= np.minimum(graph.thinner_widths() / graph.settings.thin_width, 1)
     return costs * np.sqrt(np.minimum(4 * np.minimum(one, other) / np.maximum(one, other), 1))
+
+
+def _sum_columns(values: np.ndarray) -> np.ndarray:
+    """Return `values.sum(axis=1)`, which is several times slower for so few columns."""
+    return np.einsum("ec->e", values)

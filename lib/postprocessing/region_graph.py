@@ -187,21 +187,23 @@ def rebuild_graph(
         components = fill_from_neighbors(
             components, np.append(is_fragment, False)[components], object_of, spixel_of
         )
-    order = order_by_first(components)
-    leaves, old = number_by_first(components, order), old[order]
-    edges, boundaries = _find_edges(leaves, len(old), graph.contours, graph.extra_contours, factor)
+        order = order_by_first(components)
+        components, old = number_by_first(components, order), old[order]
+        sizes = np.bincount(components.ravel() - OUTSIDE)[1:].astype(np.float64)
+        object_of = None if object_of is None else object_of[order]
+    edges, boundaries = _find_edges(components, len(old), graph.contours, graph.extra_contours, factor)
 
     def reorder(values: np.ndarray | None) -> np.ndarray | None:
         """Give each new region the values of the old region that it came from."""
         return None if values is None else values[old]
 
     return graph._replace(
-        leaves=leaves,
-        sizes=np.bincount(leaves.ravel() - OUTSIDE)[1:].astype(np.float64),
+        leaves=components,
+        sizes=sizes,
         means=graph.means[old],
         edges=edges,
         boundaries=boundaries,
-        objects=reorder(graph.objects) if object_of is None else object_of[order],
+        objects=reorder(graph.objects) if object_of is None else object_of,
         settled=reorder(settled),
         focus=reorder(graph.focus),
         tracked_means=reorder(graph.tracked_means),
@@ -230,7 +232,7 @@ def _find_edges(
             # along the inside of an object boundary from the random walk.
             extra = extra_contours.take(indices)
             maps = [maps[0] + extra, maps[0] + extra / (1 + extra)]
-        logarithms = [np.log(BOUNDARY_OFFSET + np.maximum(*each)).astype(np.float64) for each in maps]
+        logarithms = [np.log(BOUNDARY_OFFSET + np.maximum(*each)) for each in maps]
     return combine_edges(leaves.take(sides), n_regions, Boundaries(np.ones(sides.shape[1]), *logarithms))
 
 
@@ -241,8 +243,9 @@ def combine_edges(pairs: np.ndarray, n_regions: int, boundaries: Boundaries) -> 
     keys = keys.take(order)
     is_first = np.ones(len(keys), dtype=bool)  # np.unique is slower: it hashes before it sorts
     np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
-    starts = np.flatnonzero(is_first)
-    keys = keys.take(starts)
+    edge_idx = np.empty_like(order)  # of each pair
+    edge_idx[order] = np.cumsum(is_first) - 1
+    keys = keys.compress(is_first)
     lower = keys // n_regions
     edges = np.stack([lower, keys - lower * n_regions])
-    return edges, boundaries.apply(lambda sums: np.add.reduceat(sums.take(order), starts))
+    return edges, boundaries.apply(lambda sums: np.bincount(edge_idx, sums))
