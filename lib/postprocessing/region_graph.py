@@ -12,6 +12,7 @@ from lib.postprocessing.connectivity import (
     boundary_pixel_pairs,
     fill_from_neighbors,
     find_components,
+    find_fragments,
     find_parts,
     label_of_regions,
     number_by_first,
@@ -179,10 +180,7 @@ def rebuild_graph(
         old = label_of_regions(components, leaves)
     object_of = None if objects is None else label_of_regions(components, objects)
     if settled is not None or objects is not None:
-        largest = np.zeros(len(graph.sizes), np.int64)
-        smallest_first = np.argsort(sizes)  # with repeated indices, the last assignment wins
-        largest[old[smallest_first]] = smallest_first
-        is_fragment = largest[old] != np.arange(len(sizes))
+        is_fragment = find_fragments(sizes, old)
         spixel_of = None if settled is None else settled[old]
         components = fill_from_neighbors(
             components, np.append(is_fragment, False)[components], object_of, spixel_of
