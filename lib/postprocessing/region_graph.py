@@ -76,6 +76,7 @@ class RegionGraph(NamedTuple):
     tracked_means: np.ndarray | None = None
     # (n_regions, D), float64: mean output of a fusion network, in which different objects are about 1 apart
     embedding: np.ndarray | None = None
+    embeds_motion: bool = False  # True if that network took optical flow as input
     contours: np.ndarray | None = None  # (H, W), float32: boundary map of the image
     extra_contours: np.ndarray | None = None  # (H, W), float32: boundary map of the extra channels
     features: np.ndarray | None = None  # (H, W, C), float32: pixel features; None without a boundary map
