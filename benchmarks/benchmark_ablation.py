@@ -63,7 +63,8 @@ def load_variants() -> dict[str, Segmenter]:
     no_refinement.model.pipeline = full.model.pipeline._replace(n_refinement_rounds=0)
 
     colors = SSNPix(n_iter=full.n_iter)
-    colors.contours, colors.pipeline = full.model.contours, full.model.pipeline
+    colors.contours = full.model.contours
+    colors.pipeline = colors.initial_pipeline = full.model.pipeline
     color_scales = full.scales._replace(color_scale=COLOR_SCALE_WITHOUT_FEATURES)
 
     no_boundaries = full.merging._replace(contour_weight={1: 0.0})

@@ -1,6 +1,7 @@
 """Resolve the settings for one image, from the model, the options, the size of the image and the count."""
 
 import math
+import warnings
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -111,6 +112,8 @@ def make_plan(
 ) -> Plan:
     """Resolve the settings for an image. Superpixels that are not `connected` are not merged."""
     pipeline, has_detector = model.pipeline, model.contours is not None
+    dissolves_rims = pipeline.downsampling > 1 and not model.is_legacy
+    _warn_about_unused_settings(model, dissolves_rims=dissolves_rims)
     fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_spixels)
     is_merged = connected and (options.fine_factor or fine_factor) != 1
 
@@ -143,7 +146,7 @@ def make_plan(
         n_fine=n_fine,
         merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
         contour_weight=contour_weight,
-        dissolves_rims=pipeline.downsampling > 1 and not model.is_legacy,
+        dissolves_rims=dissolves_rims,
     )
 
 
@@ -170,3 +173,18 @@ def choose_factor(
     if settings.downsampling == 1:
         return factor
     return 2 ** int(math.log2(settings.downsampling * factor))  # `Doubling` needs a power of 2.
+
+
+def _warn_about_unused_settings(model: SuperpixelModel, *, dissolves_rims: bool) -> None:
+    """Warn about each setting that has been changed, although it has no effect on this model."""
+    unused = ["small_area", "guided_small_area"]
+    if model.pipeline.downsampling > 1:
+        unused += ["thin_width"]
+    if dissolves_rims:
+        unused += ["dissolves_only_lines", "min_dissolved_width"]
+    if not model.is_legacy:
+        unused += ["learned_channel_weight", "learned_flow_weight", "foreground_weight", "full_confidence"]
+    for name in unused:
+        if getattr(model.pipeline, name) != getattr(model.initial_pipeline, name):
+            text = f"`pipeline.{name}` has no effect on this model; see `PipelineSettings` in docs/api.md"
+            warnings.warn(text, stacklevel=2)

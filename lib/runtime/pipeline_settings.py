@@ -9,7 +9,7 @@ class PipelineSettings(NamedTuple):
     A model holds these settings as its attribute `pipeline`. Lengths are in pixels of the downsampled image.
     The defaults apply to models that work at full resolution. The default model has other values, which
     `load_model("fast").model.pipeline` shows. Settings that depend on the number of superpixels are in
-    `MergeSettings`.
+    `MergeSettings`. Changing a setting that has no effect on the model gives a warning.
 
     Attributes
     ----------
@@ -26,9 +26,11 @@ class PipelineSettings(NamedTuple):
         get wider ones. With None, only `fine_factor` sets their number.
     dissolves_only_lines : bool
         Dissolve only the fragments without a block of 2x2 pixels. If False, the width of a dissolved
-        fragment grows with the width of the superpixels, up to about 6 pixels.
+        fragment grows with the width of the superpixels, up to about 6 pixels. Models that work at half
+        resolution dissolve rims instead, except for the composites of version 1.9.
     min_dissolved_width : float
-        No fragment is dissolved if the requested superpixels are narrower than this.
+        No fragment is dissolved if the requested superpixels are narrower than this. Models that dissolve
+        rims ignore this setting too.
     thin_width : float
         The cost of merging a narrower region falls with its width. Models that work at half resolution derive
         this width from the area of the superpixels instead.
