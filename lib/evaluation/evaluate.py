@@ -50,6 +50,7 @@ from lib.evaluation.tables import (
 from lib.metrics.definitions import (
     ALL_METRICS,
     DEFAULT_METRICS,
+    EARLIER_REPORTED_METRICS,
     REPORTED_METRICS,
     Metric,
     Scores,
@@ -66,7 +67,15 @@ from lib.slic import check_n_spixels
 logger = logging.getLogger(__name__)
 
 # The printed table shows these metrics, unless the user chooses others. The files contain all metrics.
-MAIN_METRICS = ("asa", "boundary_recall", "compactness", "mean_iou", "tiny_fraction", "explained_variation")
+MAIN_METRICS = (
+    "asa",
+    "boundary_recall",
+    "compactness",
+    "mean_iou",
+    "tiny_fraction",
+    "rim_fraction",
+    "explained_variation",
+)
 
 
 def run_evaluation(
@@ -107,8 +116,9 @@ def run_evaluation(
     check_metrics(metrics)
     is_default = set(metrics) in (set(DEFAULT_METRICS), set(REPORTED_METRICS))
     names = MAIN_METRICS if is_default else metrics
-    if out_dir and resume and is_default and read_record(out_dir).get("metrics") == list(DEFAULT_METRICS):
-        metrics = DEFAULT_METRICS  # An interrupted run keeps the default metrics of its version.
+    stored_metrics = tuple(read_record(out_dir).get("metrics", ())) if out_dir and resume else ()
+    if is_default and stored_metrics in EARLIER_REPORTED_METRICS:
+        metrics = stored_metrics  # An interrupted run keeps the default metrics of its version.
     record = make_record(methods, sets, n_spixels, metrics, device, options or {})
     done: list[dict] = []
     if out_dir:

@@ -12,15 +12,19 @@ from functools import partial
 from typing import NamedTuple
 
 import numpy as np
-from scipy.ndimage import maximum_filter
+from scipy.ndimage import binary_erosion, maximum_filter
 
 from lib.metrics.label_map import LabelMap, Pair
 from lib.metrics.regularity import count_runs, global_regularity, shape_regularity, smooth_matching
+from lib.postprocessing.connectivity import boundary_pixel_pairs
 from lib.runtime.errors import InputError
 
 BOUNDARY_TOLERANCE = 0.0025  # as a share of the image's diagonal
 
 TINY_AREA = 0.1  # as a fraction of the mean area of the superpixels
+
+RIM_DEPTH = 2  # Pixels of a rim are at most this far from a boundary pixel, so it is at most 6 pixels wide.
+RIM_SPREAD = 1.5  # See `rim_fraction`. A flat area next to an edge has a ratio of about 1.
 
 
 class Metric(NamedTuple):
@@ -46,6 +50,29 @@ def tiny_fraction(spixels: LabelMap) -> float:
     leaves the rest of the image coarse. This fraction exposes such a method.
     """
     return float(np.mean(spixels.sizes < TINY_AREA * spixels.sizes.mean()))
+
+
+def rim_fraction(spixels: LabelMap) -> float:
+    """Compute the fraction of superpixels that are rims on the slope of a soft edge; 0 is best.
+
+    A rim gives an object a second outline. It is at most 6 pixels wide, and its color lies between the colors
+    of its neighbors: its squared distance to their mean is below 1.5 times their variance. Neighbors are
+    weighted by the length of the shared boundary. Thin lines and spots are not rims.
+    """
+    n_spixels = len(spixels.sizes)
+    if n_spixels == 1:
+        return 0.0
+    is_inner = binary_erosion(~spixels.two_sided, iterations=RIM_DEPTH)
+    is_thin = np.bincount(spixels.labels[is_inner], minlength=n_spixels) == 0
+    pairs = spixels.labels.take(boundary_pixel_pairs(spixels.labels))
+    own, other = np.hstack([pairs, pairs[::-1]])
+    perimeters = np.bincount(own)
+    distances, variances = np.zeros((2, n_spixels))
+    for channel in spixels.colors.T:
+        around = np.bincount(own, channel[other]) / perimeters
+        distances += np.square(channel - around)
+        variances += np.bincount(own, np.square(channel[other] - around[own])) / perimeters
+    return float(np.mean(is_thin & (distances < RIM_SPREAD * variances)))
 
 
 def compactness(spixels: LabelMap) -> float:
@@ -192,6 +219,7 @@ SPIXEL_METRICS = by_name(
     Metric("size_spread", "spread", "Spread of sizes", None, size_spread),
     Metric("compactness", "CO", "Compactness", True, compactness),
     Metric("tiny_fraction", "tiny", "Fraction of tiny superpixels", False, tiny_fraction),
+    Metric("rim_fraction", "rims", "Fraction of rims", False, rim_fraction),
     Metric("explained_variation", "EV", "Explained variation", True, explained_variation),
     Metric("intra_cluster_variation", "ICV", "Intra-cluster variation", False, intra_cluster_variation),
     Metric("contour_density", "CD", "Contour density", False, contour_density),
@@ -227,8 +255,13 @@ ALL_METRICS = {**SPIXEL_METRICS, **PAIR_METRICS}
 REPORTED_METRICS = tuple(name for name, metric in ALL_METRICS.items() if metric.is_default)  # by the scripts
 
 # Programs build their tables by iterating over these two, so their entries stay the same in every version.
-METRICS = {name: metric for name, metric in ALL_METRICS.items() if name != "tiny_fraction"}
+METRICS = {
+    name: metric for name, metric in ALL_METRICS.items() if name not in ("tiny_fraction", "rim_fraction")
+}
 DEFAULT_METRICS = tuple(name for name in REPORTED_METRICS if name in METRICS)
+
+# What the scripts of earlier versions reported. An evaluation that one of them started keeps its metrics.
+EARLIER_REPORTED_METRICS = DEFAULT_METRICS, tuple(name for name in REPORTED_METRICS if name != "rim_fraction")
 
 
 class Scores(NamedTuple):
@@ -253,9 +286,9 @@ def score_label_maps(
 ) -> list[Scores]:
     """Compute metrics of several label maps (H, W) of an image (H, W, 3), uint8.
 
-    `metrics` are names in `METRICS`, or "tiny_fraction". Connectivity is not enforced. Pixels that are `VOID`
-    in an annotation do not count in its scores; if all are, the scores are NaN. Raises `ValueError` if sizes
-    differ, an array has a wrong shape or dtype, or a metric is unknown.
+    `metrics` are names in `METRICS`, "tiny_fraction" or "rim_fraction". Connectivity is not enforced. Pixels
+    that are `VOID` in an annotation do not count in its scores; if all are, the scores are NaN. Raises
+    `ValueError` if sizes differ, an array has a wrong shape or dtype, or a metric is unknown.
     """
     check_metrics(metrics)
     if image_rgb.dtype != np.uint8 or image_rgb.ndim != 3:

@@ -51,13 +51,20 @@ class LabelMap:
         return distance_transform_edt(~self.two_sided)
 
     @cached_property
+    def colors(self) -> np.ndarray:
+        """Mean color of each region, (n_regions, 3)."""
+        assert self.image_rgb is not None
+        sums = [np.bincount(self.labels.ravel(), channel) for channel in self.image_rgb.reshape(-1, 3).T]
+        return np.transpose(sums / self.sizes)
+
+    @cached_property
     def variation(self) -> tuple[np.ndarray, float]:
         """Sum of squared differences to the mean colour of each region, and of the image."""
         assert self.image_rgb is not None
         flat = self.labels.ravel()
         squares, total = np.zeros(flat.size), 0.0
-        for channel in self.image_rgb.reshape(-1, 3).T.astype(np.float64):
-            means = np.bincount(flat, channel) / self.sizes
+        channels = self.image_rgb.reshape(-1, 3).T.astype(np.float64)
+        for channel, means in zip(channels, self.colors.T, strict=True):
             squares += np.square(channel - means[flat])
             total += np.square(channel - channel.mean()).sum()
         return np.bincount(flat, squares), float(total)

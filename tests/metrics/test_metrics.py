@@ -59,6 +59,19 @@ def slow_recall(pixels, gt_pixels, radius):
     return sum(is_found) / len(is_found)
 
 
+def slow_rim_fraction(labels, image_rgb):
+    n_rims, spixels = 0, regions(labels)
+    colors = {name: image_rgb[labels == name].mean(axis=0) for name in spixels}
+    for name, pixels in spixels.items():
+        across = [
+            other for pixel in pixels for other in neighbors(pixel, labels.shape) if other not in pixels
+        ]
+        around = np.array([colors[labels[other]] for other in across])
+        if across:  # In these small random maps, every superpixel is thin.
+            n_rims += np.square(colors[name] - around.mean(axis=0)).sum() < 1.5 * around.var(axis=0).sum()
+    return n_rims / len(spixels)
+
+
 def slow_metrics(labels, gt_labels, image_rgb):
     n_pixels = labels.size
     spixels, segments = regions(labels), regions(gt_labels)
@@ -120,6 +133,7 @@ def slow_metrics(labels, gt_labels, image_rgb):
         "contour_density": len(boundary) / n_pixels,
         "n_spixels": len(spixels),
         "tiny_fraction": sum(size < 0.1 * mean_size for size in sizes) / len(sizes),
+        "rim_fraction": slow_rim_fraction(labels, image_rgb),
         "size_spread": math.sqrt(sum((size - mean_size) ** 2 for size in sizes) / len(sizes)) / mean_size,
     }
 
@@ -128,6 +142,17 @@ def test_tiny_superpixels_are_below_a_tenth_of_the_mean_area():
     labels = np.repeat(np.arange(4), [9, 11, 180, 200]).reshape(20, 20)  # the mean area is 100
     image_rgb = np.zeros((20, 20, 3), np.uint8)
     assert score(labels, labels, image_rgb, ["tiny_fraction"]) == {"tiny_fraction": 1 / 4}
+
+
+@pytest.mark.parametrize(
+    ("width", "gray", "expected"),
+    [(6, 120, 1 / 3), (7, 120, 0), (6, 255, 0)],
+    ids=["rim", "wide stripe", "line"],
+)
+def test_rims_are_thin_and_have_a_color_between_their_neighbors(width, gray, expected):
+    labels = np.tile(np.repeat(np.arange(3), [15, width, 20]), (12, 1))
+    image_rgb = np.uint8([40, gray, 200])[np.dstack(3 * [labels])]
+    assert score(labels, labels, image_rgb, ["rim_fraction"]) == {"rim_fraction": expected}
 
 
 @pytest.mark.parametrize("seed", range(25))

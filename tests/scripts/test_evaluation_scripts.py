@@ -14,7 +14,7 @@ import eval_optflow_composite_model
 from helpers import fails_with, make_quadrants
 from lib.evaluation.evaluate import MAIN_METRICS
 from lib.files.weights import file_sha256, shipped_weights
-from lib.metrics.definitions import DEFAULT_METRICS, score_label_maps
+from lib.metrics.definitions import REPORTED_METRICS, score_label_maps
 from lib.optflow.archive import write_flow_archive
 from lib.segmenter import Segmenter
 
@@ -52,16 +52,17 @@ def test_each_method_has_one_name(base_argv, tmp_path, caplog):
         assert set(re.findall(r"^\| (\w+) ", text, re.MULTILINE)) == {"method", "base", "grid"}
 
 
-def test_resumed_run_keeps_the_defaults_of_its_version(bsds_root, tmp_path):
-    """Earlier versions had another default model, and did not count tiny superpixels."""
+@pytest.mark.parametrize("newer", [{"tiny_fraction", "rim_fraction"}, {"rim_fraction"}], ids=len)
+def test_resumed_run_keeps_the_defaults_of_its_version(bsds_root, tmp_path, newer):
+    """Earlier versions had another default model, and fewer metrics."""
     argv = [f"--bsds_root={bsds_root}", "--nspix=24", "--nworkers=0", f"--out_dir={tmp_path / 'o'}"]
-    metrics = [name for name in DEFAULT_METRICS if name != "tiny_fraction"]
+    metrics = [name for name in REPORTED_METRICS if name not in newer]
     ((whole,),) = eval_base_model.main([*argv, "--base_model_weights=small", "--metrics", *metrics]).values()
     journal = tmp_path / "o/scores.jsonl"
     journal.write_text("".join(journal.read_text().splitlines(keepends=True)[:-1]))
     ((resumed,),) = eval_base_model.main([*argv, "--resume"]).values()
     assert resumed == whole
-    assert set(MAIN_METRICS) - set(resumed) == {"tiny_fraction"}
+    assert set(MAIN_METRICS) - set(resumed) == newer
 
 
 def test_weights_are_named_and_those_of_a_training_are_not_forgotten(
