@@ -15,7 +15,9 @@ from matplotlib import colormaps
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 from PIL import Image
+from scipy.ndimage import gaussian_filter
 from skimage.data import astronaut, coffee, rocket, stereo_motorcycle
+from skimage.draw import ellipse
 from skimage.transform import resize
 
 import inference_base_model
@@ -60,6 +62,22 @@ FACE = slice(20, 240), slice(100, 340)  # rows and columns of the demo image
 def make_comparisons() -> None:
     """Make `teaser.jpg`, with a row each for RGB, flow and depth."""
     _save(_joined([draw_rgb_row(), draw_flow_row(), draw_depth_row()], axis=0), "teaser.jpg")
+
+
+def make_rims() -> None:
+    """Make `rims.jpg`: the superpixels of blurred ellipses, without and with dissolving rims."""
+    image = np.full((*PANEL_SHAPE, 3), 35.0)
+    ellipses = {(100, 90): (220, 120, 90), (170, 220): (120, 200, 140), (105, 350): (130, 150, 240)}
+    for rotation, (center, color) in enumerate(ellipses.items()):
+        image[ellipse(*center, 66, 50, rotation=rotation)] = color
+    image_rgb = gaussian_filter(image, (2.5, 2.5, 0)).astype(np.uint8)
+    segmenter, n_spixels, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), 120, {}
+    encoded = segmenter.encode(segmenter.prepare(image_rgb), n_spixels)
+    for name, dissolves_rims in {"With rims": False, "Rims dissolved": True}.items():
+        maps = encoded._replace(plan=encoded.plan._replace(dissolves_rims=dissolves_rims))
+        regions = segmenter.merge(maps, segmenter.oversegment(maps, n_spixels), n_spixels)
+        panels[name] = _with_boundaries(image_rgb, regions.labels)
+    _save(_named_row(panels), "rims.jpg")
 
 
 def make_fusion() -> None:
@@ -329,6 +347,7 @@ def _save(figure: np.ndarray, name: str) -> None:
 
 if __name__ == "__main__":
     make_comparisons()
+    make_rims()
     make_fusion()
     make_video()
     make_clicks()
