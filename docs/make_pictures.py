@@ -66,12 +66,13 @@ def make_comparisons() -> None:
 
 def make_rims() -> None:
     """Make `rims.jpg`: the superpixels of blurred ellipses, without and with dissolving rims."""
-    image = np.full((*PANEL_SHAPE, 3), 35.0)
-    ellipses = {(100, 90): (220, 120, 90), (170, 220): (120, 200, 140), (105, 350): (130, 150, 240)}
-    for rotation, (center, color) in enumerate(ellipses.items()):
-        image[ellipse(*center, 66, 50, rotation=rotation)] = color
-    image_rgb = gaussian_filter(image, (2.5, 2.5, 0)).astype(np.uint8)
-    segmenter, n_spixels, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), 120, {}
+    rng, image = np.random.default_rng(0), np.full((*PANEL_SHAPE, 3), 35.0)
+    for row, col in np.ndindex(3, 5):
+        radii = rng.uniform(22, 36, 2)
+        image[ellipse(44 + 88 * row, 44 + 88 * col, *radii)] = rng.uniform(110, 240, 3)
+    image = gaussian_filter(image, (1.5, 1.5, 0)) + rng.normal(0, 1.5, image.shape)
+    image_rgb = image.astype(np.uint8)
+    segmenter, n_spixels, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), 250, {}
     encoded = segmenter.encode(segmenter.prepare(image_rgb), n_spixels)
     for name, dissolves_rims in {"With rims": False, "Rims dissolved": True}.items():
         maps = encoded._replace(plan=encoded.plan._replace(dissolves_rims=dissolves_rims))

@@ -126,6 +126,17 @@ def test_a_mask_of_thin_lines_is_covered_exactly(segmenter):
     assert_exact_and_connected(regions.labels, 200)
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_a_ragged_mask_needs_no_graph_at_full_size_and_gives_a_level_of_the_hierarchy(segmenter, seed):
+    is_inside = (ROWS < 150) | (np.random.default_rng(seed).random(ROWS.shape) > (ROWS - 150) / 80)
+    mask = find_components(is_inside.astype(int)).leaves == 0
+    regions = segmenter(IMAGE, 40, mask=mask)
+    assert "graph" not in vars(regions.hierarchy)
+    np.testing.assert_array_equal(regions.labels >= 0, mask)
+    assert_exact_and_connected(regions.labels, 40)
+    np.testing.assert_array_equal(regions.tree.cut(40), regions.labels)
+
+
 def test_objects_that_are_one_pixel_wide_keep_their_superpixels(segmenter):
     within = np.select([(COLS == 100) & (ROWS > 30), (ROWS == 77) & (COLS > 150), COLS < 51], [1, 2, 3])
     regions = segmenter(IMAGE, 30, within=within)

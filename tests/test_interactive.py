@@ -53,6 +53,20 @@ def test_each_point_cuts_out_its_disc(weights):
     assert not regions.select([], [(60, 60)]).any()
 
 
+def test_a_click_selects_one_of_several_equal_cells():
+    centers = [(row, col) for row in (40, 60, 80) for col in (60, 80, 100, 120)]
+    cells = sum(idx * (np.hypot(ROW - row, COL - col) < 7) for idx, (row, col) in enumerate(centers, 1))
+    regions = load("fast")(np.array([GREEN, RED], np.uint8)[1 * (cells > 0)], 100)
+    # An adapted model gives all cells the same embedding, and so does a flow model if they move together.
+    embedding = np.bincount(regions.graph.leaves.ravel(), cells.ravel() > 0) / regions.graph.sizes
+    adapted = regions.graph._replace(embedding=embedding[:, None])
+    selector = ObjectSelector(adapted, regions.image_rgb)
+    assert iou(selector.add(centers[5]), cells == 6) > 0.9
+    assert iou(selector.add(centers[0]), np.isin(cells, [1, 6])) > 0.9
+    moving = ObjectSelector(adapted._replace(embeds_motion=True), regions.image_rgb)
+    assert moving.add(centers[5])[centers[6]]
+
+
 def test_composites_and_frames_of_videos(segmenter):
     still = np.zeros((120, 200, 4), np.float32)
     composite = load("contour_composite")(IMAGE, 60, extra=still)
