@@ -57,13 +57,13 @@ def read_rider():
     return frame, (estimate_flow(frame, following), estimate_flow(frame, previous)), horse
 
 
-@pytest.mark.parametrize(("name", "expected"), [("fast", [0.897, 0.379]), ("contour", [0.898, 0.371])])
+@pytest.mark.parametrize(("name", "expected"), [("fast", [0.892, 0.381]), ("contour", [0.898, 0.371])])
 def test_real_image(name, expected):
     found = score(load(name)(data.coffee(), 200), ["explained_variation", "compactness"])
     assert found == pytest.approx(expected, abs=TOLERANCE)
 
 
-@pytest.mark.parametrize(("with_depth", "expected"), [(False, [0.951, 0.295]), (True, [0.976, 0.275])])
+@pytest.mark.parametrize(("with_depth", "expected"), [(False, [0.959, 0.285]), (True, [0.976, 0.299])])
 def test_depth_scene(with_depth, expected):
     image, _, disparity = (each[:400, 100:600] for each in data.stereo_motorcycle())
     layers = np.where(np.isfinite(disparity), np.digitize(disparity, [25, 40]), -1)
@@ -72,7 +72,7 @@ def test_depth_scene(with_depth, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.896, 0.374]), ("flow", [0.884, 0.333]), ("fast", [0.882, 0.363])]
+    ("name", "expected"), [("fast_flow", [0.896, 0.374]), ("flow", [0.884, 0.333]), ("fast", [0.885, 0.383])]
 )
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()

@@ -238,7 +238,7 @@ def _find_edges(
 def combine_edges(pairs: np.ndarray, n_regions: int, boundaries: Boundaries) -> tuple[np.ndarray, Boundaries]:
     """Sort the pairs (2, n), put the smaller index first, and combine duplicates by summing `boundaries`."""
     keys = np.minimum(*pairs).astype(np.int64) * n_regions + np.maximum(*pairs)
-    order = np.argsort(keys)
+    order = _argsort(keys)
     keys = keys.take(order)
     is_first = np.ones(len(keys), dtype=bool)  # np.unique is slower: it hashes before it sorts
     np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
@@ -248,3 +248,13 @@ def combine_edges(pairs: np.ndarray, n_regions: int, boundaries: Boundaries) -> 
     lower = keys // n_regions
     edges = np.stack([lower, keys - lower * n_regions])
     return edges, boundaries.apply(lambda sums: np.bincount(edge_idx, sums))
+
+
+def _argsort(keys: np.ndarray) -> np.ndarray:
+    """Return the order of non-negative int64 keys. A sort with the index in the low bits is faster."""
+    n_bits = len(keys).bit_length()
+    if int(keys.max(initial=0)).bit_length() + n_bits > 63:
+        return np.argsort(keys)
+    packed = (keys << n_bits) + np.arange(len(keys))
+    packed.sort()
+    return packed & (2**n_bits - 1)

@@ -16,7 +16,7 @@ from lib.postprocessing.connectivity import (
     find_components,
 )
 from lib.postprocessing.merge_tree import merge_graph
-from lib.postprocessing.region_graph import build_region_graph
+from lib.postprocessing.region_graph import Boundaries, build_region_graph, combine_edges
 from lib.runtime.errors import InputError
 
 
@@ -242,3 +242,11 @@ def test_exact_count_guarantees(maps, n_requested):
 def test_bad_label_maps(labels, n_spixels, options, message):
     with pytest.raises(ValueError, match=message):
         enforce_connectivity(labels, n_spixels, **options)
+
+
+@pytest.mark.parametrize("n_regions", [5, 2**31])
+def test_duplicate_edges_are_combined_for_any_number_of_regions(n_regions):
+    pairs = n_regions - np.array([[1, 3, 2, 1], [2, 4, 1, 4]])
+    edges, boundaries = combine_edges(pairs, n_regions, Boundaries(np.array([1.0, 2, 4, 8])))
+    assert (n_regions - edges.T).tolist() == [[4, 3], [4, 1], [2, 1]]
+    assert boundaries.lengths.tolist() == [2, 8, 5]

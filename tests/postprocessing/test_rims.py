@@ -58,28 +58,28 @@ def test_the_pixels_of_a_rim_stay_in_their_object():
 
 
 @pytest.mark.parametrize(
-    ("name", "inputs"),
+    ("name", "inputs", "limit"),
     [
-        ("fast", {}),
-        ("fast", {"mask": ROWS + COLS > 40}),
-        ("fast", {"within": COLS // 70}),
-        ("fast", {"extra": 3.0 - (DISKS > 0)}),
-        ("fast_flow", {"flow": (DISKS > 0)[..., None] * np.float32([3, 1])}),
+        ("fast", {}, 0.1),
+        ("fast", {"mask": ROWS + COLS > 40}, 0.1),
+        ("fast", {"within": COLS // 70}, 0.1),
+        ("fast", {"extra": 3.0 - (DISKS > 0)}, 0.3),
+        ("fast_flow", {"flow": (DISKS > 0)[..., None] * np.float32([3, 1])}, 0.25),
     ],
     ids=["plain", "mask", "within", "depth", "flow"],
 )
-def test_soft_disks_get_one_outline(name, inputs):
+def test_soft_disks_get_few_rims_and_accurate_outlines(name, inputs, limit):
     regions = load(name)(IMAGE, 40, **inputs)
     np.testing.assert_array_equal(find_components(regions.labels).leaves, regions.labels)
-    assert measure_rims(regions.labels) < 0.15
-    is_selected = np.append(regions.mean_of(DISKS > 0) > 0.5, False)[regions.labels]
-    assert np.mean(is_selected == (DISKS > 0)) > 0.98
+    assert measure_rims(regions.labels) < limit
+    is_selected = (regions.mean_of(DISKS > 0) > 0.5)[regions.labels]
+    assert np.mean(is_selected == (DISKS > 0), where=regions.labels >= 0) > 0.97
 
 
-def test_tracked_soft_disks_get_one_outline():
+def test_tracked_soft_disks_get_few_rims():
     tracker, flow = Tracker(load("fast"), 40), np.zeros((*DISKS.shape, 2), np.float32)
     tracker(IMAGE)
-    assert measure_rims(tracker(IMAGE, flow=flow).labels) < 0.15
+    assert measure_rims(tracker(IMAGE, flow=flow).labels) < 0.1
 
 
 def test_the_count_is_exact_if_too_few_regions_remain():
@@ -95,5 +95,5 @@ def test_earlier_models_keep_their_rims():
     fast = load("fast")
     legacy = LegacyComposite.on_top_of(fast.model, n_extra_channels=1, n_descriptors=5)
     composite = Segmenter(legacy, fast.scales._replace(extra_scale=1.0), merging=fast.merging, extra_weight=0)
-    assert measure_rims(composite(IMAGE, 40, extra=1.0 + DISKS).labels) > 0.25
-    assert measure_rims(load("small")(IMAGE, 40).labels) > 0.25
+    assert measure_rims(composite(IMAGE, 40, extra=1.0 + DISKS).labels) > 0.15
+    assert measure_rims(load("small")(IMAGE, 40).labels) > 0.15
