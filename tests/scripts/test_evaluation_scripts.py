@@ -35,7 +35,7 @@ def test_several_methods_side_by_side(base_argv, base_weights, tmp_path, caplog)
     assert list(rows) == ["base", "slic", "ssn_pix", "grid", "other", "anchor"]
     assert rows["base"]["asa"] == rows["other"]["asa"] == rows["anchor"]["asa"] != rows["grid"]["asa"]
     table = re.search(r"^\| method .*$", caplog.text, re.M)[0]
-    expected = "method requested measured ASA ± BR CO mIoU tiny EV s/image"
+    expected = "method requested measured ASA ± BR CO mIoU tiny rims EV s/image"
     assert table.replace("|", " ").split() == expected.split()
     last = r"BSDS500 test, anchor: ASA 0\.\d{4} mIoU 0\.\d{4} superpixels 24.0 \(2 images, 4 pairs\)"
     assert re.fullmatch(last, caplog.messages[-1])
