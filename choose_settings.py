@@ -17,7 +17,7 @@ from lib.cli.types import existing_dir, weight_file
 from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
 
-EXAMPLES = ("python %(prog)s --weights small --data_root data --out tuned.pth",)
+EXAMPLES = ("python %(prog)s --weights fast --data_root data --out tuned.pth",)
 
 
 def build_parser() -> argparse.ArgumentParser:

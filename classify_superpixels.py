@@ -19,8 +19,8 @@ from lib.runtime.defaults import COMPOSITE
 logger = logging.getLogger(__name__)
 
 EXAMPLES = (
-    "python %(prog)s images --data_root annotated --weights log/best_model.pth",
-    "python %(prog)s images --data_root scribbles --ignore_label 0",
+    "python %(prog)s images --data_root data --weights log/best_model.pth",
+    "python %(prog)s images --data_root data --ignore_label 0 --spixel_size 8",
 )
 
 

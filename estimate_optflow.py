@@ -69,11 +69,12 @@ def build_parser() -> argparse.ArgumentParser:
         usage="(--davis2017_root | --frames | --video | --flow_files) PATH [options]",
         examples=EXAMPLES,
     )
-    sources = parser.add_mutually_exclusive_group(required=True)
+    inputs = parser.add_argument_group("input")
+    sources = inputs.add_mutually_exclusive_group(required=True)
     sources.add_argument(
         "--davis2017_root",
         type=existing_dir,
-        help="read DAVIS 2017 from the folder that contains DAVIS/; frames are resized to 854x480",
+        help="read DAVIS 2016 or 2017 from the folder that contains DAVIS/; frames are resized to 854x480",
     )
     sources.add_argument(
         "--frames",
@@ -91,23 +92,24 @@ def build_parser() -> argparse.ArgumentParser:
         help="import .flo, .npy or KITTI .png files from a folder per direction, or from one folder; each "
         "holds one video or a subfolder per video; missing backward flow is computed by inversion",
     )
-    parser.add_argument(
+    inputs.add_argument(
         "--davis_split",
         help="process these DAVIS videos: train, val, test, or a text file with one video per line; "
         "default: all",
     )
-    parser.add_argument(
+    outputs = parser.add_argument_group("output")
+    outputs.add_argument(
         "--video_name",
         type=_file_name_part,
         help="name a single video; default: the name of its folder or file",
     )
-    parser.add_argument(
+    outputs.add_argument(
         "--out_dir",
         type=Path,
         default=Path("optflow"),
         help="write optflow_<method>_<video>.h5 to this folder",
     )
-    parser.add_argument(
+    outputs.add_argument(
         "--method",
         type=_method,
         help="name the method in file names, without underscores; default: dis",
@@ -117,7 +119,7 @@ def build_parser() -> argparse.ArgumentParser:
         choices=PRESETS,
         help=f"set the accuracy of DIS, fastest first; default: {DEFAULT_PRESET}",
     )
-    cli.add_shared(parser, "value_range", "bands")
+    cli.add_shared(inputs, "value_range", "bands")
     parser.add_argument(
         "--consistency_check",
         **FLAG,

@@ -15,21 +15,22 @@ from lib import cli
 from lib.cli.types import weight_file
 
 EXAMPLES = (
-    "python %(prog)s --weights small --out small.onnx",
-    "python %(prog)s --weights contour --out contour.safetensors",
+    "python %(prog)s --weights fast --out fast.onnx",
+    "python %(prog)s --weights fast_flow --out fast_flow.safetensors",
 )
 
 
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(__doc__, usage="--weights FILE --out FILE", examples=EXAMPLES)
-    parser.add_argument(
+    files = parser.add_argument_group("files")
+    files.add_argument(
         "--weights",
         type=weight_file,
         required=True,
         metavar="FILE",
-        help="export this checkpoint of a base or composite model, or a pretrained model such as small",
+        help="export this checkpoint of a base or composite model, or a pretrained model such as fast",
     )
-    parser.add_argument(
+    files.add_argument(
         "--out",
         type=Path,
         required=True,

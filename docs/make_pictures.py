@@ -6,6 +6,7 @@ python -m docs.make_pictures
 import re
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +21,11 @@ from skimage.data import astronaut, coffee, rocket, stereo_motorcycle
 from skimage.draw import ellipse
 from skimage.transform import resize
 
+import classify_superpixels
 import inference_base_model
 import segment
+import train_base_model
+from demo import make_cells
 from demo.make_clip import draw_video
 from lib.cli.options import REPO_ROOT
 from lib.datasets.base import SegmentedImage
@@ -79,6 +83,22 @@ def make_rims() -> None:
         regions = segmenter.merge(maps, segmenter.oversegment(maps, n_spixels), n_spixels)
         panels[name] = _with_boundaries(image_rgb, regions.labels)
     _save(_named_row(panels), "rims.jpg")
+
+
+def make_adaptation() -> None:
+    """Make `adaptation.jpg`: a generated image before and after adapting, which takes three minutes."""
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        make_cells.main(Path("cells"))
+        train_base_model.main(["--data_root=cells/annotated", "--recipe=adapt"])
+        classify_superpixels.main(
+            ["cells/others", "--data_root=cells/annotated", "--weights=log/best_model.pth"]
+        )
+        image_rgb, panels = read_image(Path("cells/others/00.jpg")), {}
+        for name, weights in {"Default model": DEFAULT_MODEL, "Adapted model": "log/best_model.pth"}.items():
+            labels = Segmenter.from_checkpoint(weights)(image_rgb, N_SPIXELS).labels
+            panels[name] = draw_boundaries(image_rgb, labels, color=(40, 20, 90), width=1)
+        panels["Predicted mask"] = read_image(Path("classes/overlays/00.png"))
+    _save(_named_row(panels), "adaptation.jpg")
 
 
 def make_fusion() -> None:
@@ -349,6 +369,7 @@ def _save(figure: np.ndarray, name: str) -> None:
 if __name__ == "__main__":
     make_comparisons()
     make_rims()
+    make_adaptation()
     make_fusion()
     make_video()
     make_clicks()

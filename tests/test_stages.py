@@ -23,7 +23,6 @@ METHOD_PACKAGES = ("preprocessing", "networks", "encoding", "postprocessing")
 ENTRANCES = {
     ("segmenter", "lib.files.images"),
     ("segmenter", "lib.files.weights"),
-    ("build_models", "lib.files.weights"),
 }
 
 
@@ -36,6 +35,8 @@ def imported_modules(path):
 
 
 def layer_of(name):
+    if name == "build_models":  # It starts a training run, and the method does not use it.
+        return LAYERS.index("files")
     if name in METHOD_PACKAGES or not (LIB / name).is_dir():
         return LAYERS.index("method")
     return LAYERS.index(name if name in LAYERS else "files")

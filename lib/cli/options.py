@@ -91,7 +91,7 @@ class _Shared:
 
     # Models and device
     base_model_weights = option(
-        "load the base model from this checkpoint, or name a pretrained model: fast, contour, small or base; "
+        "load the base model from this checkpoint, or name a pretrained model, such as fast or base; "
         "'none' clusters color and position without a network",
         type=weight_file,
         default=DEFAULT_BASE_WEIGHTS,

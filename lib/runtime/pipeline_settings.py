@@ -27,7 +27,7 @@ class PipelineSettings(NamedTuple):
     dissolves_only_lines : bool
         Dissolve only the fragments without a block of 2x2 pixels. If False, the width of a dissolved
         fragment grows with the width of the superpixels, up to about 6 pixels. Models that work at half
-        resolution dissolve rims instead, except for the composites of version 1.9.
+        resolution dissolve rims instead, unless they are composites with a boundary network.
     min_dissolved_width : float
         No fragment is dissolved if the requested superpixels are narrower than this. Models that dissolve
         rims ignore this setting too.
@@ -54,11 +54,11 @@ class PipelineSettings(NamedTuple):
     motion_weight, motion_edge_weight : float
         Weights of the speed relative to the background, as a pixel feature and in the boundary map.
     learned_channel_weight, learned_flow_weight, foreground_weight, full_confidence : float
-        Only composites of versions 1.8 and 1.9 use these settings. The first three weight the outputs of
-        their boundary network. The outputs for flow count fully if the mean probability on the predicted
-        boundaries reaches `full_confidence`.
+        Only composites with a boundary network, such as `flow`, use these settings. The first three weight
+        its outputs. The outputs for flow count fully if the mean probability on the predicted boundaries
+        reaches `full_confidence`.
     small_area, guided_small_area : float
-        These have no effect. They are accepted so that earlier checkpoints and programs keep working.
+        These are accepted, but have no effect.
     """
 
     # The settings for RGB were chosen on BSDS500 val, and those of clicks also on DAVIS train and val.

@@ -109,7 +109,7 @@ def run(main):
         (torch.OutOfMemoryError("CUDA out of memory. Tried"), 1, "out of memory; lower --batchsize, use"),
         (RuntimeError("DataLoader worker (pid 5) is killed"), 1, "a worker process crashed or was killed;"),
         (
-            InputError("Caught x\nOriginal Traceback\nlib.runtime.errors.InputError: a is empty"),
+            InputError(f"Caught x\nOriginal Traceback\n{InputError.__module__}.InputError: a is empty"),
             2,
             "a is empty",
         ),
@@ -163,7 +163,7 @@ def start(program, stdout=subprocess.PIPE, **options):
 @pytest.mark.slow
 def test_all_scripts_answer_before_pytorch_is_loaded():
     scripts = sorted(path.stem for path in cli.REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
-    assert len(scripts) == 12
+    assert len(scripts) == 13
     done = start(
         f"import importlib, sys\nfor name in {scripts}: importlib.import_module(name).build_parser()\n"
         "print({'torch', 'numpy', 'skimage', 'h5py', 'gradio'} & set(sys.modules))"

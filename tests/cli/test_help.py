@@ -20,7 +20,7 @@ from lib.optflow.archive import write_flow_archive
 
 SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(" in path.read_text()]
 SCRIPTS += [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
-GENERATORS = ["demo.make_clip", "demo.make_depth"]
+GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth"]
 
 # These options are appended to the examples of a script, so that they finish in a moment.
 _TRAINING = "--train_iter 1 --batchsize 1 --crop_size 32 --nspix 4 --nworkers 0"
@@ -31,6 +31,7 @@ SHORTENED = {
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
+    "classify_superpixels": "--weights base.pth",
     "choose_settings": "--weights base.pth",
     "export_model": "--weights base.pth",
 }
@@ -124,7 +125,7 @@ def test_examples_run(script, monkeypatch):
     for example in module.EXAMPLES:
         argv = shlex.split(example.partition("%(prog)s")[2])
         # Without options, demo_app.py serves its page until it is stopped. PyTorch 2.6 cannot export ONNX.
-        if not argv or ("small.onnx" in argv and torch.__version__ < "2.7"):
+        if not argv or ("fast.onnx" in argv and torch.__version__ < "2.7"):
             continue
         module.main([*argv, *SHORTENED.get(script, "").split()])
         for option in {"--out", "--out_dir"}.intersection(argv):

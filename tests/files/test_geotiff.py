@@ -168,7 +168,7 @@ def test_without_rasterio(path, monkeypatch, caplog):
 def test_damaged_and_complex_files_are_named(path):
     write_geotiff(path, make_bands(3, np.uint8), **UTM)
     path.write_bytes(path.read_bytes()[:900])
-    with pytest.raises(InputError, match=r"^\S*a\.tif is not a readable image \(Read failed"):
+    with pytest.raises(InputError, match=r"^\S*a\.tif is not a readable image \(.*TIFFRead"):
         ImageReader().read(path)
     write_geotiff(path, make_bands(1, np.complex64), **UTM)
     with pytest.raises(InputError, match=r"^\S*a\.tif has complex pixels"):

@@ -208,7 +208,7 @@ def test_threads_of_a_gpu(photos, monkeypatch, given, options, in_threads):
 
     class OnGPU:
         device, stopwatch, prepare = torch.device("cuda"), segmenter.stopwatch, segmenter.prepare
-        model, scales = segmenter.model, segmenter.scales
+        model, scales, reduce = segmenter.model, segmenter.scales, None
 
         def __call__(self, *args, **kwargs):
             found.append(threading.current_thread() is not threading.main_thread())
