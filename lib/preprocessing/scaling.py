@@ -178,8 +178,8 @@ def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequen
     """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
     if image.is_displayable and ranges[0] == (0, image.white):
         return
-    described = ", ".join(f"{black:g} to {white:g}" for black, white in ranges)
-    text = "%s: black to white is %s; each image gets its own range, unless you set `value_range`"
+    described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
+    text = "%s: black to white is %s; `value_range` replaces this automatic range"
     log_once(logger, "range", text, image.name, described, level=logging.INFO)
     for each, (black, white) in zip(contrast, ranges, strict=True):
         bulk = each.upper_quartile - each.lower_quartile
