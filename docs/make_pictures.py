@@ -243,7 +243,7 @@ def plot_accuracy_time(
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter("")
-    axes.set_xlabel("Seconds per image on a CPU (log scale)", fontsize=12)
+    axes.set_xlabel("Seconds per 854x480 frame on a CPU (log scale)", fontsize=12)
     axes.set_ylabel(y_label, fontsize=12)
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(color="0.9")
