@@ -179,7 +179,7 @@ def test_a_checkout_needs_what_the_package_needs():
     needed = [set(re.findall(r"^\w.*", text, re.MULTILINE)) for text in files]
     assert {*project["dependencies"]} <= needed[0] <= packaged <= set().union(*needed)
     assert [text for text in needed[0] if text.startswith("torch")] == ["torch>=2.6"]  # macOS 13 has 2.11.
-    assert not [text for text in packaged if not re.fullmatch(r"[\w-]+>=[\d.]+(; .*)?", text)]
+    assert not [text for text in packaged if not re.fullmatch(r"[\w-]+(\[.*])?>=[\d.]+(; .*)?", text)]
 
 
 def test_one_version_everywhere():
