@@ -11,11 +11,11 @@ import numpy as np
 from skimage.segmentation import slic
 
 from lib import cli
-from lib.classification import describe
+from lib.classification.forest import describe
+from lib.classification.run import Describer, fit_and_evaluate
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.folder import FolderDataset
 from lib.files.images import DEFAULT_READER, read_image
-from lib.inference.class_masks import Describer, fit_and_evaluate
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
 from lib.segmenter import Segmenter, count_superpixels
 from lib.superpixels import Superpixels

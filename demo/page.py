@@ -11,13 +11,8 @@ from demo.commands import build_command
 from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
 from demo.layout import DEPTH, FLOW, RGB, Widgets
 from demo.notices import reword_for_page
-from demo.segmenting import (
-    RecentObjects,
-    RecentSuperpixels,
-    SecondFile,
-    Settings,
-    looks_like_a_frame,
-)
+from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
+from demo.settings import SecondFile, Settings
 from demo.visitor import Edit
 from lib import cli
 from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from demo.clicks import FOCUS, Marks
 from demo.downloads import CUTOUT, OVERLAY, SUPERPIXELS
-from demo.segmenting import Settings
+from demo.settings import Settings
 
 Edit = Callable[[Marks], Marks]
 

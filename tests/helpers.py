@@ -13,7 +13,7 @@ from scipy.io import savemat
 from scipy.ndimage import gaussian_filter
 
 from lib import cli
-from lib.files.geotiff import import_rasterio
+from lib.files.gdal import import_rasterio
 from lib.files.images import accept_image
 from lib.files.videos import list_in_order
 from lib.preprocessing.scaling import show_image

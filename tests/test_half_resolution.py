@@ -166,8 +166,8 @@ def test_features_have_the_size_of_the_image(segmenter, regions):
 
 def test_tiles_give_the_features_of_the_whole_image(segmenter, monkeypatch):
     expected = segmenter.features(IMAGE, 2000)
-    monkeypatch.setattr("lib.encoding.tiling.WHOLE_PIXELS", 100)
-    monkeypatch.setattr("lib.encoding.tiling._TILE_PIXELS", 100)
+    monkeypatch.setattr("lib.encoding.strips.WHOLE_PIXELS", 100)
+    monkeypatch.setattr("lib.encoding.strips._STRIP_PIXELS", 100)
     torch.testing.assert_close(segmenter.features(IMAGE, 2000), expected, atol=1e-3, rtol=0)
 
 

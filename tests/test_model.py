@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 from skimage.color import rgb2lab
 
-from lib.encoding.tiling import measure_overlap
+from lib.encoding.strips import measure_overlap
 from lib.preprocessing.network_input import InputScales, Window, model_input, pixel_positions, rgb_to_lab
 from lib.runtime.defaults import PADDING_MODES
 from model import CompositeSSNModel, ConvBlock, FeatureExtractor, SSNModel, SSNPix, without_position

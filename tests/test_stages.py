@@ -53,12 +53,17 @@ def test_imports_point_one_way():
 
 
 def import_graph(root):
-    """Map each module of lib/ and of the root folder to the modules that it imports.
+    """Map each module of lib/, demo/ and the root folder to the modules that it imports.
 
     Imports in functions, under TYPE_CHECKING and in the stubs of lazily loaded packages count too.
     """
     imports = {}
-    for path in [*root.glob("*.py"), *root.glob("lib/**/*.py"), *root.glob("lib/**/*.pyi")]:
+    for path in [
+        *root.glob("*.py"),
+        *root.glob("demo/*.py"),
+        *root.glob("lib/**/*.py"),
+        *root.glob("lib/**/*.pyi"),
+    ]:
         name = ".".join(path.relative_to(root).with_suffix("").parts)
         package, module = name.rpartition(".")[0], name.removesuffix(".__init__")
         pairs = imports.setdefault(module, [])

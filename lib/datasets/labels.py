@@ -27,7 +27,7 @@ from lib.datasets.annotation_files import (
     read_annotations,
 )
 from lib.datasets.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_pickled, read_label_map
-from lib.files.geotiff import is_geotiff
+from lib.files.gdal import is_geotiff
 from lib.files.images import is_image, read_stored
 from lib.files.listing import NAME, list_below
 from lib.files.marks import SOFTWARE, mark_of, read_mark

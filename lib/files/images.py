@@ -9,7 +9,7 @@ import numpy as np
 from PIL import ExifTags, Image
 
 from lib.files import pillow, tiff
-from lib.files.geotiff import IN_QGIS, Georeference, check_same_place, read_georeference
+from lib.files.gdal import IN_QGIS, Georeference, check_same_place, read_georeference
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
 from lib.preprocessing.contrast import measure_contrast
 from lib.preprocessing.image import Array, own_copy, to_channels_last

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from lib.files import pillow
-from lib.files.geotiff import (
+from lib.files.gdal import (
     NODATA_TAG,
     ORIENTATION_TAG,
     read_by_gdal,

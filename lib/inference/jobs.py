@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from PIL import Image
 
 from lib.datasets.annotation_files import VECTOR_SUFFIXES
+from lib.datasets.constraints import find_known
 from lib.datasets.labels import find_label_maps
 from lib.files.atomic import check_distinct, check_output_file
-from lib.files.geotiff import NEEDS_PYOGRIO, import_rasterio
+from lib.files.gdal import NEEDS_PYOGRIO, import_rasterio
 from lib.files.images import is_image, read_image_shape
 from lib.files.listing import NAME, list_below, log_left_out
 from lib.files.marks import read_mark
@@ -26,7 +27,6 @@ from lib.files.places import leave_out_channels, leave_out_files
 from lib.files.reading import VIDEO_SUFFIXES, is_tiff
 from lib.files.values import ARRAY_SUFFIXES, split_array_name
 from lib.inference.annotation_output import check_replaceable, parts_folder
-from lib.inference.known_objects import find_known
 from lib.inference.options import ImageOptions
 from lib.optflow.sources import FlowOfFrame
 from lib.outputs.annotations import check_cvat_count

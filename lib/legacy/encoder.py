@@ -15,7 +15,7 @@ from lib.encoding.descriptors import Cues
 from lib.encoding.encoder import Encoder, PixelMaps, append_features
 from lib.encoding.guidance import choose_cell_size, describe_channels
 from lib.encoding.motion import CameraFit, Motion, describe_flow
-from lib.encoding.tiling import compute_in_tiles
+from lib.encoding.strips import compute_in_strips
 from lib.legacy.ranks import NetworkInput, describe_ranks
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
@@ -65,7 +65,9 @@ class GatedEncoder(Encoder):
             features[:, n_base:] *= self.weight
             return append_features(features, 0, None if guide is None else guide[rows])
 
-        features = compute_in_tiles(compute_rows, small.shape, self.model, folder) if given is None else given
+        features = (
+            compute_in_strips(compute_rows, small.shape, self.model, folder) if given is None else given
+        )
         extra_maps = (
             guidance.contours() if plan.with_contours else None,
             guidance.merge_features(),

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import lib
-from lib.encoding import tiling
+from lib.encoding import strips
 from lib.postprocessing.merge_tree import merge_graph
 from ssn_superpixels import InputError, Segmenter, Tracker
 
@@ -59,15 +59,15 @@ def test_strips_of_a_large_image_give_the_maps_of_the_whole_image(monkeypatch, n
     segmenter = Segmenter.from_checkpoint(name, reduce=1)
     picture = segmenter.prepare(image, flow=flow)
     whole = segmenter.encode(picture, 50)
-    monkeypatch.setattr(tiling, "_DETECTOR_PIXELS", 0)
+    monkeypatch.setattr(strips, "_DETECTOR_PIXELS", 0)
     in_strips = segmenter.encode(picture, 50)
     assert 0 < np.abs(in_strips.contours - whole.contours).max() < 0.01
     assert (in_strips.features - whole.features).abs().max() < 0.05 * whole.features.std()
 
 
 def test_a_large_image_is_tiled_for_the_feature_network(monkeypatch, tmp_path):
-    monkeypatch.setattr(tiling, "WHOLE_PIXELS", 0)
-    monkeypatch.setattr(tiling, "_TILE_PIXELS", 0)
+    monkeypatch.setattr(strips, "WHOLE_PIXELS", 0)
+    monkeypatch.setattr(strips, "_STRIP_PIXELS", 0)
     assert best_iou(load("fast_flow", reduce=1)(IMAGE, 8, flow=FLOW, features_dir=tmp_path).labels) > 0.88
 
 

@@ -9,16 +9,8 @@ from PIL import Image
 
 from helpers import write_geotiff
 from lib.datasets.channels import ChannelFiles
-from lib.files.geotiff import (
-    PIXELS,
-    Georeference,
-    check_same_place,
-    is_geotiff,
-    read_each_band,
-    read_georeference,
-    read_geotiff,
-    to_label_geotiff,
-)
+from lib.files.gdal import PIXELS, Georeference, check_same_place, is_geotiff, read_georeference
+from lib.files.geotiff import read_each_band, read_geotiff, to_label_geotiff
 from lib.files.images import ImageReader, read_image_shape, read_mask
 from lib.files.values import read_values
 from lib.runtime.errors import InputError

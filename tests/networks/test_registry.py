@@ -20,7 +20,7 @@ import segment
 import train_base_model
 import train_optflow_composite_model
 from lib.cli import REPO_ROOT
-from lib.encoding import tiling
+from lib.encoding import strips
 from lib.files.weights import load_model, read_checkpoint
 from lib.networks import registry
 from lib.networks.registry import register_architecture
@@ -99,11 +99,11 @@ def test_a_large_image_has_no_seams(architecture, monkeypatch):
     segmenter = Segmenter(SSNModel(4, n_mid_channels=4, architecture=architecture), InputScales(), reduce=1)
     image = np.random.default_rng(0).integers(0, 256, (701, 24, 3), np.uint8)
     whole = segmenter.features(image, 20)
-    monkeypatch.setattr(tiling, "WHOLE_PIXELS", 0)
-    monkeypatch.setattr(tiling, "_TILE_PIXELS", 0)
+    monkeypatch.setattr(strips, "WHOLE_PIXELS", 0)
+    monkeypatch.setattr(strips, "_STRIP_PIXELS", 0)
     torch.testing.assert_close(segmenter.features(image, 20), whole, rtol=1e-4, atol=1e-3)
     is_local = architecture not in ("Normalized", "Stretched")
-    assert (tiling.measure_overlap(segmenter.model) is not None) == is_local
+    assert (strips.measure_overlap(segmenter.model) is not None) == is_local
 
 
 def test_output_layers_are_trained_by_adamw_whatever_their_name():

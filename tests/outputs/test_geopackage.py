@@ -9,7 +9,7 @@ from PIL import Image
 
 import inference_base_model
 from helpers import fails_with, make_quadrants, write_geotiff
-from lib.files.geotiff import PIXELS, Georeference
+from lib.files.gdal import PIXELS, Georeference
 from lib.files.reading import turn
 from lib.outputs.geopackage import to_polygon_layer
 from lib.runtime.errors import InputError

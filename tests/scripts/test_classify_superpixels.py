@@ -12,7 +12,7 @@ from PIL import Image
 
 import classify_superpixels
 import train_base_model
-from lib.datasets.classes import find_classes
+from lib.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
 from lib.files.weights import read_checkpoint, shipped_weights

@@ -12,7 +12,8 @@ from typing import Any
 import numpy as np
 from tqdm import tqdm
 
-from lib.classification import (
+from lib.classification.classes import Classes, find_classes
+from lib.classification.forest import (
     Example,
     class_ious,
     count_classes,
@@ -21,15 +22,14 @@ from lib.classification import (
     describe,
     fit_classifier,
 )
+from lib.classification.outputs import measure_classes, write_class_mask, write_table
 from lib.datasets.channels import ChannelFiles
-from lib.datasets.classes import Classes, find_classes
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import find_trained_images
 from lib.datasets.splits import TEST, find_splits
 from lib.files.images import ImageReader, read_image_shape
 from lib.files.weights import file_sha256
 from lib.inference.jobs import ImageJob
-from lib.outputs.class_files import measure_classes, write_class_mask, write_table
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.memory import check_memory

@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from dask import delayed
 
-from lib.inference.tile_grid import Tile, TileLabels, assemble, relative_to
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.preprocessing.extra_channels import fill_absent
@@ -23,6 +22,7 @@ from lib.preprocessing.raw_image import Contrast, RawImage
 from lib.preprocessing.scaling import ValueRange
 from lib.runtime.defaults import Region
 from lib.segmenter import Segmenter
+from lib.tiles.grid import Tile, TileLabels, assemble, relative_to
 
 # Takes a region, and returns a function without arguments that reads it, or a Dask task for such a function.
 # A task reads its own input, so that no pixels wait in memory for it.

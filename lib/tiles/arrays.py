@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from lib.files.images import accept_image
-from lib.inference.tile_grid import assemble, plan_tiles, shape_of
 from lib.preprocessing.scaling import ValueRange, check_value_range
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter, check_spixel_size
+from lib.tiles.grid import assemble, plan_tiles, shape_of
 
 if TYPE_CHECKING:
     import dask.array as da
@@ -74,7 +74,7 @@ def segment_in_tiles(
     import dask.array as da  # These imports take time.
     from dask import delayed
 
-    from lib.inference.tiles import TiledImage, measure_tiles, segment_tiles
+    from lib.tiles.tasks import TiledImage, measure_tiles, segment_tiles
 
     spixel_size = check_spixel_size(spixel_size)
     check_value_range(value_range)

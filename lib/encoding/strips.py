@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 # An image of up to this many pixels is processed at once, and a larger one in tiles of the second size. With
 # 64 hidden channels, the network needs about 2 kB per pixel.
-WHOLE_PIXELS, _TILE_PIXELS = 2**19, 2**18
+WHOLE_PIXELS, _STRIP_PIXELS = 2**19, 2**18
 
 # The boundary detector and the fusion network need less memory per pixel. Their receptive field is wider than
 # this overlap in rows, but the pixels beyond it have almost no weight.
@@ -52,7 +52,7 @@ def split_for_detector(shape: tuple[int, int]) -> Iterator[Strip]:
     return _split_rows(height, n_rows, _DETECTOR_OVERLAP)
 
 
-def compute_in_tiles(
+def compute_in_strips(
     compute_rows: Callable[[slice], Tensor],
     shape: tuple[int, int],
     model: SuperpixelModel,
@@ -65,7 +65,7 @@ def compute_in_tiles(
     height, width = shape
     n_rows, n_context = height, 0
     if height * width > WHOLE_PIXELS and (overlap := measure_overlap(model)) is not None:
-        n_rows, n_context = _count_rows(width, _TILE_PIXELS, overlap), overlap
+        n_rows, n_context = _count_rows(width, _STRIP_PIXELS, overlap), overlap
     if n_rows >= height and folder is None:
         return compute_rows(slice(0, height))
     for strip in _split_rows(height, n_rows, n_context):

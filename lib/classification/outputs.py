@@ -10,9 +10,10 @@ import numpy as np
 from PIL import Image
 from scipy import ndimage
 
-from lib.datasets.classes import BACKGROUND, Classes
+from lib.classification.classes import BACKGROUND, Classes
 from lib.files.atomic import atomic_path
-from lib.files.geotiff import is_geotiff, read_georeference, to_label_geotiff
+from lib.files.gdal import is_geotiff, read_georeference
+from lib.files.geotiff import to_label_geotiff
 from lib.files.images import read_place
 from lib.files.marks import mark_of, written_by
 from lib.files.values import read_values

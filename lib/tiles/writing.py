@@ -14,17 +14,10 @@ import numpy as np
 import tifffile
 from dask import delayed
 
-from lib.files.geotiff import (
-    GEO_TAGS,
-    NODATA_TAG,
-    Georeference,
-    choose_label_type,
-    is_geotiff,
-    to_label_geotiff,
-)
+from lib.files.gdal import GEO_TAGS, NODATA_TAG, Georeference, is_geotiff
+from lib.files.geotiff import choose_label_type, to_label_geotiff
 from lib.files.images import read_place
 from lib.files.marks import SOFTWARE
-from lib.inference.tile_grid import TileLabels, assemble, overlapping, relative_to, widen
 from lib.outputs.drawing import boundary_width, draw_mean_colors
 from lib.outputs.geopackage import Polygons, describe_superpixels, write_polygons
 from lib.outputs.writing import OutputStyle, describe_model
@@ -32,11 +25,12 @@ from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.raw_image import Contrast
 from lib.preprocessing.scaling import ValueRange, show_image
 from lib.runtime.defaults import Region
-from lib.runtime.scheduling import Scheduler
 from lib.superpixels import Superpixels
+from lib.tiles.grid import TileLabels, assemble, overlapping, relative_to, widen
+from lib.tiles.scheduling import Scheduler
 
 if TYPE_CHECKING:
-    from lib.inference.tiles import Source
+    from lib.tiles.tasks import Source
 
 _BLOCK = 256  # side of the tiles of a TIFF file, in pixels
 _STRIP_PIXELS = 2**23  # are drawn and compressed in one task

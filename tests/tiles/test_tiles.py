@@ -18,12 +18,12 @@ import segment
 from helpers import write_frames
 from lib.files.images import ImageReader, read_image
 from lib.files.tiff import has_windows
-from lib.inference import jobs, tile_grid, tiles
-from lib.outputs import tiled_files
+from lib.inference import jobs
 from lib.outputs.writing import OutputStyle
 from lib.preprocessing.scaling import scale_image
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.signals import Stop, stop_flag
+from lib.tiles import grid, tasks, writing
 from ssn_superpixels import Segmenter, Superpixels, segment_in_tiles
 
 rasterio = pytest.importorskip("rasterio")
@@ -35,9 +35,9 @@ PLACE = {"crs": "EPSG:32632", "transform": rasterio.Affine(0.3, 0, 500_000.1, 0,
 @pytest.fixture(autouse=True)
 def small_tiles(monkeypatch, tmp_path):
     """Divide IMAGE into 2x3 tiles, and its outputs into two strips."""
-    monkeypatch.setattr(tile_grid, "_MAX_WHOLE_PIXELS", 100**2)
-    monkeypatch.setattr(tile_grid, "_MAX_SIDE", 0)
-    monkeypatch.setattr(tiled_files, "_STRIP_PIXELS", 0)
+    monkeypatch.setattr(grid, "_MAX_WHOLE_PIXELS", 100**2)
+    monkeypatch.setattr(grid, "_MAX_SIDE", 0)
+    monkeypatch.setattr(writing, "_STRIP_PIXELS", 0)
     monkeypatch.chdir(tmp_path)
 
 
@@ -151,7 +151,7 @@ def test_a_geotiff_with_nodata_bands_a_mask_and_an_extra_channel(monkeypatch):
     write_geotiff("mask.tif", np.uint8(rows < 260)[..., None])
     write_geotiff("height.tif", np.float32(disk)[..., None])
     calls = []
-    monkeypatch.setattr(tiles, "fill_absent", lambda extra, *_: calls.append(extra) or extra)
+    monkeypatch.setattr(tasks, "fill_absent", lambda extra, *_: calls.append(extra) or extra)
     inputs = "--bands 4 3 2 --mask mask.tif --extra height.tif"
     run(*f"{inputs} --out o.tif --save_labels l.tif --save_outlines p.gpkg".split(), model="fast")
     assert len(calls) == 4  # The two tiles without data are skipped.
@@ -243,7 +243,7 @@ def test_what_cannot_fit_is_rejected_before_it_is_read(monkeypatch, options, mes
         **PLACE,
     ):
         pass
-    monkeypatch.setattr(tile_grid, "_MAX_SIDE", 2048)
+    monkeypatch.setattr(grid, "_MAX_SIDE", 2048)
     with pytest.raises(InputError, match=message):
         segment.main(["a.tif", *options])
 
@@ -259,12 +259,10 @@ def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
             file.write(bytes(9000))
         expected = pytest.raises(InputError, match=r"a\.tif is not a readable image \(.*(ZIPDecode|TIFFRead)")
     elif failure == "full disk":
-        monkeypatch.setattr(tiled_files, "_encode_overlay", lambda *_: open("/dev/full", "wb", 0).write(b"a"))  # noqa: SIM115
+        monkeypatch.setattr(writing, "_encode_overlay", lambda *_: open("/dev/full", "wb", 0).write(b"a"))  # noqa: SIM115
         expected = pytest.raises(RunError, match=r"cannot write o\.tif \(No space left")
     else:
-        monkeypatch.setattr(
-            tiled_files, "_encode_overlay", lambda *_: os.kill(os.getpid(), signal.SIGINT) or []
-        )
+        monkeypatch.setattr(writing, "_encode_overlay", lambda *_: os.kill(os.getpid(), signal.SIGINT) or [])
         expected = pytest.raises(Stop)
     with stop_flag.set_by_signals(), expected:
         run("--out=o.tif", "--save_labels=l.tif")

@@ -10,30 +10,30 @@ from pathlib import Path
 from typing import Any
 
 from lib.datasets.channels import ChannelFiles
+from lib.datasets.constraints import read_inside
 from lib.datasets.label_maps import LabelMapFile
 from lib.files.atomic import atomic_path
 from lib.files.geotiff import read_each_band
 from lib.files.images import ImageReader, has_grid_of, read_image_shape, read_mask
 from lib.files.tiff import has_windows
 from lib.inference.jobs import ImageJob
-from lib.inference.known_objects import read_inside
 from lib.inference.options import ImageOptions
-from lib.inference.tile_grid import assemble, plan_tiles, whole
-from lib.inference.tiles import Source, TiledImage, measure_tiles, segment_tiles
 from lib.outputs.annotations import check_cvat_count
 from lib.outputs.geopackage import bands_of
-from lib.outputs.tiled_files import TiledResult, write_tiled_labels, write_tiled_overlay, write_tiled_polygons
 from lib.outputs.writing import MAX_PNG_LABEL, OutputFiles, write_outputs
 from lib.preprocessing.contrast import join_contrasts
 from lib.preprocessing.scaling import scale_image
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory
-from lib.runtime.scheduling import Scheduler, open_scheduler
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import count_threads
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
+from lib.tiles.grid import assemble, plan_tiles, whole
+from lib.tiles.scheduling import Scheduler, open_scheduler
+from lib.tiles.tasks import Source, TiledImage, measure_tiles, segment_tiles
+from lib.tiles.writing import TiledResult, write_tiled_labels, write_tiled_overlay, write_tiled_polygons
 
 _TIFF_SUFFIXES = (".tif", ".tiff")
 _INPUT_BYTES, _OUTPUT_BYTES = 12, 30  # per pixel, to read a whole file, and to write the whole outputs

@@ -1,0 +1,266 @@
+"""Read images that have a georeference, nodata or a mask.
+
+GDAL reads them, through rasterio. `lib.files.tiff` and `lib.files.pillow` read other images.
+"""
+
+import logging
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from lib.files.reading import Bands, StoredImage, check_bands, must_choose, named_errors, to_channels, turn
+from lib.runtime.defaults import Region
+from lib.runtime.errors import InputError, need
+from lib.runtime.notices import log_once
+
+if TYPE_CHECKING:
+    from rasterio.io import DatasetReader
+    from tifffile import TiffTags
+
+logger = logging.getLogger(__name__)
+
+HOW_TO_INSTALL = "pip install rasterio pyogrio"
+NEEDS_PYOGRIO = f"GeoPackages need pyogrio: {HOW_TO_INSTALL}"
+
+# GDAL's drivers by the first two bytes of a file; without a driver, a text could make GDAL open other files.
+_DRIVERS = {
+    **dict.fromkeys((b"II", b"MM"), "GTiff"),
+    **dict.fromkeys((b"\0\0", b"\xff\x4f"), "JP2OpenJPEG"),
+    b"\xff\xd8": "JPEG",
+    b"\x89P": "PNG",
+}
+
+# TIFF tags: scale, tie points and matrix of the transform, and keys, numbers and texts of the CRS.
+GEO_TAGS = (33550, 33922, 34264, 34735, 34736, 34737)
+NODATA_TAG = 42113  # as GDAL writes it
+ORIENTATION_TAG = 274
+
+
+class Georeference(NamedTuple):
+    """Place of an image on the ground.
+
+    The corner of pixels at column x and row y lies at (a * x + b * y + c, d * x + e * y + f), where
+    `transform` is (a, b, c, d, e, f), as in rasterio.
+    """
+
+    crs: str | None = None  # coordinate reference system as WKT
+    transform: tuple[float, ...] = (1.0, 0.0, 0.0, 0.0, 1.0, 0.0)
+
+    @property
+    def has_place(self) -> bool:
+        """False if coordinates are pixels."""
+        return self != PIXELS
+
+    @property
+    def pixel_area(self) -> float:
+        """Area of a pixel, in the square of the units of the CRS."""
+        a, b, _, d, e, _ = self.transform
+        return abs(a * e - b * d)
+
+    def place(self, corners: np.ndarray) -> np.ndarray:
+        """Return where corners of pixels (N, 2), column first, lie on the ground, (N, 2)."""
+        matrix = np.reshape(self.transform, (2, 3))
+        return corners @ matrix[:, :2].T + matrix[:, 2]
+
+
+PIXELS = Georeference()  # of images without a place: x to the right, y down
+IN_QGIS = Georeference(None, (1.0, 0.0, 0.0, 0.0, -1.0, 0.0))  # which shows them at y from 0 to -height
+
+
+def is_geotiff(path: Path) -> bool:
+    """Return True if an image has a place on the ground, and rasterio is there to read it."""
+    return read_georeference(path).has_place
+
+
+def read_by_gdal(
+    path: Path, bands: Bands | None, tags: "TiffTags", *, whole: bool, window: Region | None = None
+) -> StoredImage | None:
+    """Read a TIFF file as `lib.files.tiff.read` does; None without a place, nodata or a mask, or rasterio."""
+    if find_spec("rasterio") is None:
+        if any(tag in tags for tag in (*GEO_TAGS, NODATA_TAG)):
+            text = (
+                "%s has georeferencing or nodata values, which are ignored in all such files; to use them: %s"
+            )
+            log_once(logger, "no rasterio", text, path, HOW_TO_INSTALL)
+        return None
+    try:
+        file = import_rasterio().open(path, driver="GTiff")
+    except OSError:  # tifffile may know this kind
+        return None
+    with file:
+        has_place = georeference_of(file).has_place
+        flags = [{flag.name for flag in of_band} for of_band in file.mask_flag_enums]
+        # Opacity alone is laid on white, as in other formats.
+        if not has_place and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
+            return None
+        if whole and file.colorinterp[0].name != "palette":
+            part = _to_window(window)
+            pixels = np.ma.MaskedArray(file.read(window=part), file.read_masks(window=part) == 0)
+            pixels = np.moveaxis(pixels, 0, -1)
+            stored = StoredImage(pixels, has_opacity="alpha" in flags[0])
+        else:
+            stored = read_colors(file, bands, window)
+        orientation = None if has_place else tags.valueof(ORIENTATION_TAG)
+        return stored._replace(pixels=turn(stored.pixels, orientation))
+
+
+def read_pages(path: Path, pages: Sequence[int], window: Region) -> np.ndarray:
+    """Read a window of all bands of some pages of a TIFF file, counted from 0, as stored, (h, w, C)."""
+    parts = []
+    for page in pages:
+        with import_rasterio().open(f"GTIFF_DIR:{page + 1}:{path}", driver="GTiff") as file:
+            parts.append(file.read(window=_to_window(window)))
+    return np.moveaxis(np.concatenate(parts), 0, -1)
+
+
+def read_converted(path: Path, bands: Bands | None, window: Region) -> StoredImage:
+    """Read a window of a TIFF file whose values must be converted to colors, such as a palette or YCbCr."""
+    with open_raster(path) as file:
+        return read_colors(file, bands, window)
+
+
+def read_georeference(path: Path) -> Georeference:
+    """Read where an image lies; `PIXELS` if it has no place that GDAL can read, and without rasterio."""
+    if find_spec("rasterio") is None:
+        return PIXELS
+    try:
+        with open_raster(path) as file:
+            return georeference_of(file)
+    except InputError:  # GDAL does not know all formats of Pillow
+        return PIXELS
+
+
+def check_same_place(image: Path, mask: Path) -> None:
+    """Raise `InputError` if an image and its mask, depth or labels have places that differ."""
+    if not all(read_georeference(path).has_place for path in (mask, image)):  # most masks have none
+        return
+    from rasterio.warp import transform
+
+    with open_raster(image) as first, open_raster(mask) as second:
+        # The first and the last corner of each, (x, y).
+        here, there = (file.xy([0, file.height], [0, file.width], offset="ul") for file in (first, second))
+        if first.crs and second.crs:  # which may be one CRS in other words
+            there = transform(second.crs, first.crs, *there)
+        shift = np.abs(np.subtract(here, there)).max() / georeference_of(first).pixel_area ** 0.5
+    if shift > 0.5:  # pixels, which rounding explains
+        raise InputError(
+            f"{mask} is offset from {image} by {shift:.1f} pixels; warp it to the grid of the image"
+        )
+
+
+def resample_to_image(image: Path, values: np.ndarray, file: Path) -> np.ndarray | None:
+    """Resample the values (h, w, C) of a georeferenced `file` with another pixel size to an image.
+
+    The edges of two such grids rarely coincide, so they may differ by less than one pixel of the file.
+    Returns None if the grids differ by more, or if they need no resampling other than a resize.
+    """
+    if not all(read_georeference(path).has_place for path in (file, image)):
+        return None
+    from rasterio.transform import rowcol
+    from rasterio.warp import transform
+
+    with open_raster(image) as first, open_raster(file) as second:
+        corners = first.xy([0, first.height], [0, first.width], offset="ul")
+        if first.crs and second.crs:
+            corners = transform(first.crs, second.crs, *corners)
+        # The first and the last corner of the image, as (row, column) in the file.
+        start, stop = np.transpose(rowcol(second.transform, *corners, op=lambda position: position))
+        steps, shape = (stop - start) / first.shape, first.shape
+    overhang = np.abs([start, stop - values.shape[:2]]).max()
+    if not 0.01 < overhang < 1 or np.allclose(steps, 1, atol=0.05):
+        return None
+    for axis in (0, 1):
+        centers = start[axis] + steps[axis] * (np.arange(shape[axis]) + 0.5)
+        values = values.take(centers.astype(int), axis=axis, mode="clip")
+    return values
+
+
+def import_rasterio() -> ModuleType:
+    rasterio = need("rasterio", f"GeoTIFF files and GeoPackages need rasterio: {HOW_TO_INSTALL}")
+    # At each call, as filters may be reset. We handle files without a georeference, and opacity and nodata.
+    for category in (rasterio.errors.NotGeoreferencedWarning, rasterio.errors.NodataShadowWarning):
+        warnings.filterwarnings("ignore", category=category)
+    return rasterio
+
+
+@contextmanager
+def open_raster(path: Path) -> Iterator["DatasetReader"]:
+    """Open an image with GDAL; errors in the block name it."""
+    rasterio = import_rasterio()
+    with named_errors(path, "image"):
+        with open(path, "rb") as content:
+            driver = _DRIVERS.get(content.read(2))
+        if driver is None:
+            raise InputError("is not a TIFF, JPEG 2000, JPEG or PNG file")
+        with rasterio.open(path, driver=driver) as file:
+            yield file
+
+
+def georeference_of(file: "DatasetReader") -> Georeference:
+    if file.gcps[0]:
+        text = (
+            "%s is georeferenced only by ground control points, which are ignored; convert it with gdalwarp"
+        )
+        log_once(logger, "control points", text, file.name)
+    return Georeference(file.crs.to_wkt() if file.crs else None, tuple(file.transform)[:6])
+
+
+def _roles(file: "DatasetReader") -> tuple[list[int], list[int], int | None]:
+    """Return the bands of data; red, green and blue, if the file names all three; and opacity."""
+    by_name = {color.name: band for band, color in enumerate(file.colorinterp, start=1)}
+    opacity = by_name.get("alpha")
+    colors = [by_name[name] for name in ("red", "green", "blue") if name in by_name]
+    return [band for band in file.indexes if band != opacity], colors if len(colors) == 3 else [], opacity
+
+
+def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | None = None) -> StoredImage:
+    """Read grey or colours as `read_geotiff` does, and their opacity."""
+    check_bands(bands, file.count)
+    data, colors, opacity = _roles(file)
+    chosen = to_channels(bands) if bands else colors or data
+    if len(chosen) not in (1, 3):
+        raise must_choose(file.count)
+    values, is_empty = _read(file, chosen, window)
+    is_masked = is_empty.all(axis=2, keepdims=True) | ~np.isfinite(values).all(axis=2, keepdims=True)
+    # Where only some bands hold nodata, that value must not widen their range, unless it is a pure color.
+    if values.dtype != np.uint8 and (file.nodata != 0 or (bands and list(chosen) != colors)):
+        for band, is_missing in zip(np.moveaxis(values, 2, 0), np.moveaxis(is_empty, 2, 0), strict=True):
+            is_gap = is_missing & ~is_masked[..., 0]
+            if is_gap.any():
+                known = band[~is_missing]
+                band[is_gap] = band[is_gap].clip(known.min(), known.max()) if known.size else 0
+    if bands is None and file.colorinterp[0].name == "palette":
+        palette = np.zeros((2**16, 3), dtype=np.uint8)
+        for index, color in file.colormap(1).items():
+            palette[index] = color[:3]
+        values = palette[values[..., 0]]
+    elif bands is None and opacity:
+        values = np.concatenate([values, file.read(opacity, window=_to_window(window))[..., None]], axis=2)
+    pixels = np.ma.MaskedArray(values, np.broadcast_to(is_masked, values.shape))
+    has_opacity = bands is None and opacity is not None
+    return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors)
+
+
+def _read(
+    file: "DatasetReader", bands: Sequence[int], window: Region | None
+) -> tuple[np.ndarray, np.ndarray]:
+    """Read bands (H, W, C), and where each holds nodata, or is not finite or transparent."""
+    part = _to_window(window)
+    values = np.moveaxis(file.read(bands, window=part), 0, -1)
+    is_empty = ~np.isfinite(values)
+    _, _, opacity = _roles(file)
+    if opacity not in bands:
+        is_empty |= np.moveaxis(file.read_masks(bands, window=part), 0, -1) == 0
+        if opacity:  # GDAL ignores it beside nodata
+            is_empty |= file.read(opacity, window=part)[..., None] == 0
+    return values, is_empty
+
+
+def _to_window(region: Region | None) -> tuple[tuple[int, int], ...] | None:
+    return None if region is None else tuple((each.start, each.stop) for each in region)
