@@ -112,7 +112,7 @@ def make_plan(
 ) -> Plan:
     """Resolve the settings for an image. Superpixels that are not `connected` are not merged."""
     pipeline, has_detector = model.pipeline, model.contours is not None
-    dissolves_rims = pipeline.downsampling > 1 and not model.is_legacy
+    dissolves_rims = pipeline.variant.dissolves_rims and not model.is_legacy
     _warn_about_unused_settings(model, dissolves_rims=dissolves_rims)
     fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_spixels)
     is_merged = connected and (options.fine_factor or fine_factor) != 1
@@ -121,7 +121,7 @@ def make_plan(
     usual_factor = choose_factor(pipeline, picture.shape, width, has_detector=has_detector)
     factor = choose_factor(pipeline, picture.shape, width, options.reduce, has_detector=has_detector)
     factor = min(factor, max_factor or factor) if is_merged else 1
-    is_low_resolution = 1 < pipeline.downsampling < factor and factor > usual_factor
+    is_low_resolution = pipeline.variant.halves_image and factor > max(pipeline.downsampling, usual_factor)
     savings = LOW_RESOLUTION if is_low_resolution else Savings()
 
     # Rounding the count up lets all requests with the same network input share one oversegmentation.
@@ -131,7 +131,7 @@ def make_plan(
         fine_width=pipeline.fine_width and savings.fine_width * pipeline.fine_width,
         n_refinement_rounds=round(savings.n_refinement_rounds * pipeline.n_refinement_rounds),
     )
-    if pipeline.downsampling > 1:
+    if pipeline.variant.uses_boundary_cost:
         pipeline = pipeline._replace(thin_width=choose_thin_width((width / factor) ** 2))
     # The features place narrow superpixels better than the detector does.
     is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
@@ -170,7 +170,7 @@ def choose_factor(
     if spixel_width >= (_DOWNSAMPLED_WIDTH if is_large else _DOWNSAMPLED_FROM):
         size_limit = int(1.5 * (n_pixels / _BSDS_PIXELS) ** 0.25)
         factor = max(1, min(max(2, round(spixel_width / _DOWNSAMPLED_WIDTH)), size_limit))
-    if settings.downsampling == 1:
+    if not settings.variant.doubles_labels:
         return factor
     return 2 ** int(math.log2(settings.downsampling * factor))  # `Doubling` needs a power of 2.
 
@@ -178,7 +178,7 @@ def choose_factor(
 def _warn_about_unused_settings(model: SuperpixelModel, *, dissolves_rims: bool) -> None:
     """Warn about each setting that has been changed, although it has no effect on this model."""
     unused = ["small_area", "guided_small_area"]
-    if model.pipeline.downsampling > 1:
+    if model.pipeline.variant.uses_boundary_cost:
         unused += ["thin_width"]
     if dissolves_rims:
         unused += ["dissolves_only_lines", "min_dissolved_width"]

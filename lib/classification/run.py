@@ -23,9 +23,9 @@ from lib.classification.forest import (
     fit_classifier,
 )
 from lib.classification.outputs import measure_classes, write_class_mask, write_table
-from lib.datasets.channels import ChannelFiles
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import find_trained_images
+from lib.datasets.sources import Sources, read_inputs
 from lib.datasets.splits import TEST, find_splits
 from lib.files.images import ImageReader, read_image_shape
 from lib.files.weights import file_sha256
@@ -54,9 +54,8 @@ class Describer:
     def __call__(self, file: Path, extra: Any = None) -> tuple[Superpixels, np.ndarray]:
         check_memory(_BYTES_PER_PIXEL * math.prod(read_image_shape(file)), f"classifying {file}", "split it")
         with stop_flag.raises_at_once():
-            image = self.reader.read(file)
-            values = extra.read(image.shape) if isinstance(extra, ChannelFiles) else None
-            picture = self.segmenter.prepare(image, extra=values, value_range=self.reader.value_range)
+            inputs = read_inputs(Sources(file, self.reader, extra=extra))
+            image, picture = inputs.image, self.segmenter.prepare(inputs)
             has_network = self.segmenter.model.n_learned_features > 0
             regions = self.segmenter(picture, spixel_size=self.spixel_size, with_features=has_network)
             # Each image has its own scaling, but absolute intensities often define a class.

@@ -96,7 +96,7 @@ def _name_inputs(args: argparse.Namespace, data: lib.TrainingData) -> list[Path 
     images = [file for each in datasets for file in each.image_files]
     parents = {file.parent for file in images}
     folder = Path(os.path.commonpath(list(parents)))
-    # segment.py skips the label maps next to the images, but would take those in other folders for images.
+    # segment.py skips single-channel label maps next to their images, but takes all others for images.
     label_folders = {file.parent for each in datasets for files in each.label_files for file in files}
     if any(each.is_relative_to(folder) for each in label_folders - parents):
         return [*_find_patterns(images)]

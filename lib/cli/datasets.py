@@ -66,7 +66,7 @@ def hold_out(
     args: argparse.Namespace, dataset: lib.FileDataset, resume: Path | None
 ) -> tuple[lib.FileDataset, lib.FileDataset]:
     """Split a dataset for training and validation; a resumed run keeps its validation images."""
-    is_own = bool(args.data_root) and not resume  # Version 1.1.0 held out every tenth image of any dataset.
+    is_own = bool(args.data_root) and not resume  # Stored runs without a list of images use every tenth.
     # A run of less than one epoch is only a trial, and needs no large validation set.
     is_trial = bool(args.train_iter) and args.train_iter * args.batchsize < len(dataset)
     every: Any = args.hold_out or ("auto" if is_own and not is_trial else HOLD_OUT_EVERY)
@@ -79,7 +79,7 @@ def _open_folder(args: argparse.Namespace, option: str) -> lib.FolderDataset:
 
 
 def _keeps_ignoring_splits(dataset: lib.FolderDataset, resume: Path | None) -> bool:
-    """Return True if the resumed run began before version 1.10, which pooled the images of all splits.
+    """Return True if the resumed run pools the images of all splits.
 
     The dataset is marked, so that the next checkpoint of the run records this too.
     """

@@ -29,6 +29,7 @@ from lib.datasets.labels import (
     read_labels,
     unpack,
 )
+from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
 from lib.files.listing import NAME, list_below, list_visible, log_left_out
 from lib.files.marks import read_mark
@@ -42,7 +43,6 @@ from lib.files.places import (
 )
 from lib.files.stacks import is_video
 from lib.files.values import split_array_name
-from lib.preprocessing.scaling import fill_invalid, scale_image
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, missing_path
 
@@ -131,15 +131,22 @@ class FolderDataset(FileDataset):
     def name_of(self, image_file: Path) -> str:
         return self.names[image_file]
 
-    def read(self, image_file: Path, label_files: list[Path]) -> SegmentedImage:
-        raw = self.reader.read(image_file)
-        image_rgb = fill_invalid(scale_image(raw, value_range=self.reader.value_range), raw.has_data)
-        annotations = read_labels(self.labels[image_file], raw.shape, image_file, ignored=self.ignore_label)
-        image = check_image(SegmentedImage(self.names[image_file], image_rgb, annotations, is_scaled=True))
-        if raw.has_data is not None:
+    def read(self, image_file: Path, label_files: list[Path], extra: Any = None) -> SegmentedImage:
+        inputs = read_inputs(Sources(image_file, self.reader, extra=extra))
+        picture, name = inputs.to_picture(), self.names[image_file]
+        annotations = read_labels(
+            self.labels[image_file], picture.shape, image_file, ignored=self.ignore_label
+        )
+        image = check_image(SegmentedImage(name, picture.array, annotations, inputs.extra, is_scaled=True))
+        if inputs.inside is not None:
             for labels in image.annotations:
-                labels[~raw.has_data] = VOID
+                labels[~inputs.inside] = VOID
         return image
+
+    def __getitem__(self, idx: int) -> SegmentedImage:
+        return self.read(
+            self.image_files[idx], self.label_files[idx], self.extras[idx] if self.extras else None
+        )
 
 
 def _resolve_source(source: str, root: Path) -> str:

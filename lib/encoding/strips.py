@@ -16,7 +16,7 @@ from model import SuperpixelModel
 
 logger = logging.getLogger(__name__)
 
-# An image of up to this many pixels is processed at once, and a larger one in tiles of the second size. With
+# An image of up to this many pixels is processed at once, and a larger one in strips of the second size. With
 # 64 hidden channels, the network needs about 2 kB per pixel.
 WHOLE_PIXELS, _STRIP_PIXELS = 2**19, 2**18
 
@@ -24,7 +24,7 @@ WHOLE_PIXELS, _STRIP_PIXELS = 2**19, 2**18
 # this overlap in rows, but the pixels beyond it have almost no weight.
 _DETECTOR_PIXELS, _DETECTOR_OVERLAP = 2**21, 96
 
-_ALIGNMENT = 32  # Tiles start at multiples of this many rows, so that strided layers sample the same rows.
+_ALIGNMENT = 32  # Strips start at multiples of this many rows, so that strided layers sample the same rows.
 _OVERLAPS = (32, 64, 128, 256)  # rows of context that are tried
 _TOLERANCE = 1e-4  # of a feature, relative to the spread of the learned features
 
@@ -69,10 +69,10 @@ def compute_in_strips(
     if n_rows >= height and folder is None:
         return compute_rows(slice(0, height))
     for strip in _split_rows(height, n_rows, n_context):
-        tile = compute_rows(strip.with_context)
+        part = compute_rows(strip.with_context)
         if strip.rows.start == 0:
-            features = allocate((1, height, width, tile.shape[1]), tile.device, folder=folder).movedim(-1, 1)
-        features[:, :, strip.rows] = strip.crop(tile)
+            features = allocate((1, height, width, part.shape[1]), part.device, folder=folder).movedim(-1, 1)
+        features[:, :, strip.rows] = strip.crop(part)
     return features
 
 
@@ -89,7 +89,7 @@ def _split_rows(height: int, n_rows: int, overlap: int) -> Iterator[Strip]:
 
 @torch.no_grad()
 def measure_overlap(model: SuperpixelModel) -> int | None:
-    """Return how many rows of context give a tile the features of the whole image; None if no number does.
+    """Return how many rows of context give a strip the features of the whole image; None if no number does.
 
     The overlap is measured on random input, because the layers of a network do not reveal functional pooling,
     global statistics, or upsampling that depends on the size of the image.
@@ -106,13 +106,13 @@ def measure_overlap(model: SuperpixelModel) -> int | None:
         channels = to_device(channels, weight.device)
         with full_precision(weight.device):
             whole = model.pixel_features(channels)[:, :, top:bottom]
-            tile = model.pixel_features(channels[:, :, top:bottom], Window(top, height))
-        error = (tile - whole)[:, :, overlap:-overlap].abs().max()
+            part = model.pixel_features(channels[:, :, top:bottom], Window(top, height))
+        error = (part - whole)[:, :, overlap:-overlap].abs().max()
         if error <= _TOLERANCE * whole[:, : model.n_learned_features].std():
             return overlap
     text = (
         "The feature network %s depends on the whole image or on its size, so large images are not split "
-        "into tiles and need more memory"
+        "into strips and need more memory"
     )
-    log_once(logger, ("no tiles", model.architecture), text, model.architecture)
+    log_once(logger, ("no strips", model.architecture), text, model.architecture)
     return None

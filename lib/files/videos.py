@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -50,7 +50,8 @@ class Video:
 
     def read(self) -> Iterator[np.ndarray]:
         """Yield the frames as results show them, each (H, W, 3) uint8."""
-        return (image_rgb for _, image_rgb in show_frames(self.read_raw(), self.value_range))
+        recent = VideoContrast()
+        return (show_frame(frame, recent, self.value_range) for frame in self.read_raw())
 
     def __len__(self) -> int:
         return self.n_frames
@@ -65,14 +66,10 @@ class Video:
         return float(self.n_frames / (self.times[-1] - self.times[0]))
 
 
-def show_frames(
-    frames: Iterable[RawImage], value_range: ValueRange | None
-) -> Iterator[tuple[RawImage, np.ndarray]]:
-    """Yield each frame with the result of `show_image`. Frames of more than 8 bits share their scaling."""
-    recent = VideoContrast()
-    for frame in frames:
-        is_known = frame.is_displayable or value_range is not None
-        yield frame, show_image(frame if is_known else recent.update(frame), value_range)
+def show_frame(frame: RawImage, recent: VideoContrast, value_range: ValueRange | None) -> np.ndarray:
+    """Return `show_image` of the next frame. Frames of more than 8 bits share their scaling."""
+    is_known = frame.is_displayable or value_range is not None
+    return show_image(frame if is_known else recent.update(frame), value_range)
 
 
 def open_video(

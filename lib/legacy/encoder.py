@@ -84,7 +84,7 @@ class GatedEncoder(Encoder):
             motion = describe_flow(small.flow, TRAINED_FIT)
             return describe_motion(motion, small.shape), motion
         assert small.extra is not None
-        is_halved = factor > 1 and self.model.pipeline.downsampling > 1
+        is_halved = factor > 1 and self.model.pipeline.variant.halves_image
         return describe_ranks(small.extra, choose_cell_size(small.shape, is_halved=is_halved)), None
 
     def _predict(

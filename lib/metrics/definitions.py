@@ -260,7 +260,7 @@ METRICS = {
 }
 DEFAULT_METRICS = tuple(name for name in REPORTED_METRICS if name in METRICS)
 
-# What the scripts of earlier versions reported. An evaluation that one of them started keeps its metrics.
+# A stored evaluation with one of these sets of metrics keeps it when it is resumed.
 EARLIER_REPORTED_METRICS = DEFAULT_METRICS, tuple(name for name in REPORTED_METRICS if name != "rim_fraction")
 
 

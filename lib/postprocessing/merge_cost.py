@@ -17,7 +17,7 @@ THIN_WIDTH = 0.67  # Higher values leave fewer fragments along objects, but lose
 
 def merge_cost(graph: RegionGraph) -> np.ndarray:
     """Return the default cost of merging the two regions of each edge, (E,), for any model and count."""
-    if graph.settings.downsampling == 1 or graph.boundaries.log_strengths is None:
+    if not graph.settings.variant.uses_boundary_cost or graph.boundaries.log_strengths is None:
         return ward_cost(graph)
     return boundary_cost(graph)
 

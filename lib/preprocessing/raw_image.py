@@ -55,7 +55,7 @@ class RawImage:
         opacity = np.where(self.has_data, 1 if self.opacity is None else self.opacity, 0)
         return replace(self, has_data=None, opacity=opacity.astype(np.float32))
 
-    def crop(self, window: tuple[slice, slice]) -> RawImage:
+    def __getitem__(self, window: tuple[slice, slice]) -> RawImage:
         """Return a view of a part of the image."""
         arrays = {"colors": self.colors, "has_data": self.has_data, "opacity": self.opacity}
         parts: dict[str, Any] = {

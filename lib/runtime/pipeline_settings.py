@@ -3,6 +3,17 @@
 from typing import NamedTuple
 
 
+class Variant(NamedTuple):
+    """Choices of the method that follow from the settings of a checkpoint; see `PipelineSettings.variant`."""
+
+    hides_outside: bool  # If False, the networks take the pixels outside a mask as context.
+    dissolves_rims: bool  # If False, thin fragments are dissolved by their shape alone.
+    uses_boundary_cost: bool  # If False, regions merge by Ward's linkage, with a fixed `thin_width`.
+    doubles_labels: bool  # If False, labels are upsampled with a joint bilateral filter.
+    halves_image: bool  # If False, the detector and the descriptors halve their own input.
+    uses_quick_flow: bool  # If False, flow is estimated with the slower preset.
+
+
 class PipelineSettings(NamedTuple):
     """The resolution at which a model works, its postprocessing, and the weights of extra channels.
 
@@ -88,6 +99,11 @@ class PipelineSettings(NamedTuple):
     learned_flow_weight: float = 5.0
     foreground_weight: float = 50.0
     full_confidence: float = 0.72
+
+    @property
+    def variant(self) -> Variant:
+        """Choices of the method. All are off at full resolution, so those checkpoints keep their labels."""
+        return Variant._make(self.downsampling > 1 for _ in Variant._fields)
 
 
 # The settings of the pretrained model `fast`, and of new models that work at half resolution.

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from lib.files.images import accept_image
+from lib.files.images import ImageReader
 from lib.preprocessing.scaling import ValueRange, check_value_range
-from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter, check_spixel_size
 from lib.tiles.grid import assemble, plan_tiles, shape_of
@@ -33,7 +30,7 @@ def segment_in_tiles(
     mask: Any = None,
     value_range: ValueRange | None = None,
 ) -> da.Array:
-    """Segment an image of any size in tiles, without seams.
+    """Segment an image of any size in tiles. Only very long superpixels are cut at the margin of a tile.
 
     Nothing is read until the result is computed or stored. All tiles share one scaling of the values, and
     the labels depend neither on the chunks of the input nor on the Dask scheduler.
@@ -74,18 +71,15 @@ def segment_in_tiles(
     import dask.array as da  # These imports take time.
     from dask import delayed
 
-    from lib.tiles.tasks import TiledImage, measure_tiles, segment_tiles
+    from lib.datasets.sources import Sources
+    from lib.tiles.tasks import measure_tiles, segment_tiles
+    from lib.tiles.windows import open_array
 
     spixel_size = check_spixel_size(spixel_size)
     check_value_range(value_range)
     shape, is_channels_first = _check_arrays(image, extra, mask)
-    to_image = partial(_to_image, is_channels_first=is_channels_first, value_range=value_range)
-    sources = TiledImage(
-        partial(_plan_reading, image, to_image, (slice(None),) if is_channels_first else ()),
-        None if mask is None else partial(_plan_reading, mask, _to_mask, ()),
-        None if extra is None else partial(_plan_reading, extra, np.ma.atleast_3d, ()),
-        value_range,
-    )
+    image = open_array(image, is_channels_first=is_channels_first)
+    sources = Sources(image, ImageReader(value_range), open_array(mask), open_array(extra))
     tiles, segmenter = plan_tiles(shape, spixel_size), segmenter or Segmenter.from_checkpoint()
     results = segment_tiles(segmenter, sources, tiles, measure_tiles(sources, tiles), spixel_size)
     firsts = accumulate((result.n_spixels for result in results), initial=0)
@@ -117,33 +111,3 @@ def _check_arrays(image: Any, extra: Any, mask: Any) -> tuple[tuple[int, int], b
         ):
             raise InputError(f"is {tuple(values.shape)}, but the image is {(height, width)}", parameter=name)
     return (height, width), is_channels_first
-
-
-def _plan_reading(
-    array: Any, convert: Callable[[Any], Any], leading: tuple[slice, ...], region: Region
-) -> Any:
-    """Return the function that reads and converts a region of an array, as a `Source` does."""
-    import dask
-    from distributed import futures_of
-
-    index = *leading, *region
-    if not (isinstance(array, np.ndarray) or dask.is_dask_collection(array)):
-        return partial(_read, array, index, convert)
-    if futures_of(array):  # The chunks are in the memory of a cluster.
-        return dask.delayed(partial)(convert, array[index])
-    (part,) = dask.optimize(array[index])  # A worker gets only this part of the data or of the graph.
-    return partial(_read, part, ..., convert)
-
-
-def _read(array: Any, index: Any, convert: Callable[[Any], Any]) -> Any:
-    part = array[index]
-    return convert(part.compute(scheduler="synchronous") if hasattr(part, "compute") else part)
-
-
-def _to_image(pixels: Any, *, is_channels_first: bool, value_range: ValueRange | None) -> Any:
-    pixels = np.asanyarray(pixels)
-    return accept_image(np.moveaxis(pixels, 0, -1) if is_channels_first else pixels, value_range)
-
-
-def _to_mask(values: Any) -> np.ndarray:
-    return np.nan_to_num(np.ma.filled(np.asanyarray(values), 0)) != 0

@@ -4,26 +4,22 @@ import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
 
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.constraints import read_inside
 from lib.datasets.label_maps import LabelMapFile
+from lib.datasets.sources import Sources, read_inputs
 from lib.files.atomic import atomic_path
-from lib.files.geotiff import read_each_band
-from lib.files.images import ImageReader, has_grid_of, read_image_shape, read_mask
+from lib.files.images import ImageReader, has_grid_of, read_image_shape
 from lib.files.tiff import has_windows
 from lib.inference.jobs import ImageJob
 from lib.inference.options import ImageOptions
 from lib.outputs.annotations import check_cvat_count
-from lib.outputs.geopackage import bands_of
 from lib.outputs.writing import MAX_PNG_LABEL, OutputFiles, write_outputs
 from lib.preprocessing.contrast import join_contrasts
-from lib.preprocessing.scaling import scale_image
-from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory
 from lib.runtime.signals import stop_flag
@@ -32,7 +28,7 @@ from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 from lib.tiles.grid import assemble, plan_tiles, whole
 from lib.tiles.scheduling import Scheduler, open_scheduler
-from lib.tiles.tasks import Source, TiledImage, measure_tiles, segment_tiles
+from lib.tiles.tasks import measure_tiles, segment_tiles
 from lib.tiles.writing import TiledResult, write_tiled_labels, write_tiled_overlay, write_tiled_polygons
 
 _TIFF_SUFFIXES = (".tif", ".tiff")
@@ -76,20 +72,21 @@ def _segment(
 ) -> TiledResult:
     shape = read_image_shape(job.image)
     tiles = plan_tiles(shape, spixel_size)
-    image, bands = _open_image(job.image, reader, shape)
-    sources = TiledImage(image, _open_mask(job, shape), _open_extra(job, shape), reader.value_range)
+    stored = _open_sources(job, reader, shape)
+    sources = stored._replace(bands=None)  # Only a GeoPackage needs them.
     contrasts = scheduler.compute(measure_tiles(sources, tiles), "reading")
     if all(each is None for each in contrasts):
         raise InputError(f"{job.image} has no pixel to segment, because all are nodata or outside the mask")
     contrast = join_contrasts(contrasts)
     # The messages about the range would otherwise appear only in the logs of a cluster.
-    scale_image(replace(image(whole((1, 1)))(), contrast=contrast), value_range=reader.value_range)
+    corner = read_inputs(sources.crop(whole((1, 1))))
+    replace(corner, image=replace(corner.image, contrast=contrast)).to_picture()
     results = scheduler.compute(
         segment_tiles(segmenter, sources, tiles, contrasts, spixel_size), "segmenting"
     )
     firsts = accumulate((each.n_spixels for each in results), initial=0)
     numbered = [replace(each, first=first) for each, first in zip(results, firsts, strict=False)]
-    return TiledResult(job.image, shape, numbered, image, bands, contrast, reader.value_range)
+    return TiledResult(job.image, shape, numbered, stored._replace(mask=None, extra=None), contrast)
 
 
 def _find_whole_outputs(files: OutputFiles, options: ImageOptions) -> OutputFiles:
@@ -117,57 +114,28 @@ def _check_whole_outputs(files: OutputFiles, image: Path, shape: tuple[int, int]
         check_cvat_count(n_spixels)
 
 
-def _open_image(file: Path, reader: ImageReader, shape: tuple[int, int]) -> tuple[Source, Source]:
-    """Return the sources of an image, and of its bands for statistics."""
-    if has_windows(file):
-        file = file.absolute()
-        return _by_window(partial(reader.read, file)), _by_window(partial(read_each_band, file))
-    _check_whole_input(file, shape)
-    read_bands = cache(lambda: list(bands_of(file)))  # Only a GeoPackage needs them.
-    bands = _in_memory(lambda region: [(band, values[region]) for band, values in read_bands()])
-    return _in_memory(reader.read(file).crop), bands
+def _open_sources(job: ImageJob, reader: ImageReader, shape: tuple[int, int]) -> Sources:
+    """Return sources that can be cropped. Those that cannot be read by window are read whole now."""
 
+    def check_fits(name: Path | str) -> None:
+        advice = "with rasterio, TIFF files on the grid of the image are read by window"
+        check_memory(_INPUT_BYTES * math.prod(shape), f"reading {name}", advice)
 
-def _open_mask(job: ImageJob, shape: tuple[int, int]) -> Source | None:
-    if job.mask is None:
-        return None
-    if (
-        len(job.mask) == 1
-        and isinstance(job.mask[0], LabelMapFile)
-        and has_grid_of(job.mask[0].file, job.image)
-    ):
-        return _by_window(partial(read_mask, job.mask[0].file.absolute()))
-    _check_whole_input(f"the mask of {job.image}", shape)
-    return _in_memory(read_inside(job.mask, shape, job.image).__getitem__)
-
-
-def _open_extra(job: ImageJob, shape: tuple[int, int]) -> Source | None:
-    extra = job.extra
-    if not isinstance(extra, ChannelFiles):
-        return None
-    if extra.has_windows():
-        absolute = replace(
-            extra, image=job.image.absolute(), sources=[file.absolute() for file in extra.files]
-        )
-        return _by_window(absolute.read_window)
-    _check_whole_input(f"the extra channels of {job.image}", shape)
-    return _in_memory(extra.read(shape).__getitem__)
-
-
-def _check_whole_input(name: Path | str, shape: tuple[int, int]) -> None:
-    advice = "with rasterio, TIFF files on the grid of the image are read by window"
-    check_memory(_INPUT_BYTES * math.prod(shape), f"reading {name}", advice)
-
-
-def _by_window(read: Callable[[Region], Any]) -> Source:
-    """Return a source whose tasks read their regions from a file."""
-    return lambda region: partial(read, region)
-
-
-def _in_memory(crop: Callable[[Region], Any]) -> Source:
-    """Return a source whose tasks get views of an array, so that a cluster receives only these."""
-    return lambda region: partial(_identity, crop(region))
-
-
-def _identity(value: Any) -> Any:
-    return value
+    sources = Sources(job.image.absolute(), reader)  # The workers of a cluster may run in another folder.
+    if not has_windows(job.image):
+        check_fits(job.image)
+        inputs = read_inputs(sources, with_bands=job.files.outlines is not None)
+        sources = sources._replace(image=inputs.image, bands=dict(inputs.bands))
+    match job.mask:
+        case [LabelMapFile(file)] if has_grid_of(file, job.image):
+            sources = sources._replace(mask=file.absolute())
+        case [*labels]:
+            check_fits(f"the mask of {job.image}")
+            sources = sources._replace(mask=read_inside(labels, shape, job.image))
+    if not isinstance(job.extra, ChannelFiles):
+        return sources
+    if job.extra.has_windows():
+        files = [file.absolute() for file in job.extra.files]
+        return sources._replace(extra=replace(job.extra, image=job.image.absolute(), sources=files))
+    check_fits(f"the extra channels of {job.image}")
+    return sources._replace(extra=job.extra.read(shape))

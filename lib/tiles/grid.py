@@ -14,10 +14,10 @@ from lib.runtime.defaults import Region
 
 _MAX_WHOLE_PIXELS = 2**22  # A smaller image is a single tile.
 
-# These are in widths of a superpixel. A narrower margin would cut off superpixels. A tile has the usual side
-# unless that exceeds `_MAX_SIDE`. Smaller tiles spend more time on margins, and give too few superpixels.
+# These are in widths of a superpixel. A narrower margin would cut off superpixels. Tiles below the smallest
+# side would spend much time on margins, and give too few superpixels.
 _MARGIN, _USUAL_SIDE, _MIN_SIDE = 3, 56, 16
-_MAX_SIDE = 2048  # pixels; such a tile takes about 1 GB
+_PREFERRED_LIMIT = 2048  # pixels per side, which take about 1 GB; only `_MIN_SIDE` overrides it
 
 
 class Tile(NamedTuple):
@@ -65,7 +65,7 @@ class TileLabels:
 
 def plan_tiles(shape: tuple[int, int], spixel_size: float) -> list[Tile]:
     """Divide an image into tiles of equal size, row by row. They depend on nothing but these arguments."""
-    side = max(min(_USUAL_SIDE * spixel_size, _MAX_SIDE), _MIN_SIDE * spixel_size)
+    side = max(min(_USUAL_SIDE * spixel_size, _PREFERRED_LIMIT), _MIN_SIDE * spixel_size)
     if math.prod(shape) <= _MAX_WHOLE_PIXELS:
         side = max(shape)
     margin, parts = math.ceil(_MARGIN * spixel_size), []

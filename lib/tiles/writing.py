@@ -8,12 +8,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import tifffile
 from dask import delayed
 
+from lib.datasets.sources import Sources, read_inputs
 from lib.files.gdal import GEO_TAGS, NODATA_TAG, Georeference, is_geotiff
 from lib.files.geotiff import choose_label_type, to_label_geotiff
 from lib.files.images import read_place
@@ -23,14 +24,11 @@ from lib.outputs.geopackage import Polygons, describe_superpixels, write_polygon
 from lib.outputs.writing import OutputStyle, describe_model
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.raw_image import Contrast
-from lib.preprocessing.scaling import ValueRange, show_image
+from lib.preprocessing.scaling import show_image
 from lib.runtime.defaults import Region
 from lib.superpixels import Superpixels
 from lib.tiles.grid import TileLabels, assemble, overlapping, relative_to, widen
 from lib.tiles.scheduling import Scheduler
-
-if TYPE_CHECKING:
-    from lib.tiles.tasks import Source
 
 _BLOCK = 256  # side of the tiles of a TIFF file, in pixels
 _STRIP_PIXELS = 2**23  # are drawn and compressed in one task
@@ -44,10 +42,8 @@ class TiledResult:
     file: Path
     shape: tuple[int, int]
     tiles: Sequence[TileLabels]  # with consecutive labels
-    image: "Source"  # of a `RawImage`
-    bands: "Source"  # of the number and the stored values of each band
+    sources: Sources
     contrast: tuple[Contrast, ...]
-    value_range: ValueRange | None
 
     @property
     def n_spixels(self) -> int:
@@ -55,7 +51,7 @@ class TiledResult:
 
     def plan_showing(self, region: Region) -> Callable[[], np.ndarray]:
         """Return a function that reads a region of the image as overlays show it."""
-        return partial(_show, self.image(region), self.contrast, self.value_range)
+        return partial(_show, self.sources.crop(region), self.contrast)
 
     def strips(self) -> list[Region]:
         """Divide the image into strips that consist of whole rows of TIFF tiles."""
@@ -97,14 +93,13 @@ def write_tiled_polygons(result: TiledResult, project: Path | None, scheduler: S
     for tile in filter(lambda tile: tile.n_spixels, result.tiles):
         region = widen(tile.window, 1, result.shape)  # The neighbors decide where an outline has corners.
         around = overlapping(region, result.tiles)
-        tasks.append(delayed(_trace_tile)(tile, region, around, result.bands(region), place))
+        tasks.append(delayed(_trace_tile)(tile, region, around, result.sources.crop(region), place))
     write_polygons(to, scheduler.stream(tasks, "writing polygons"), place.crs, project)
 
 
-def _show(
-    read: Callable[[], Any], contrast: tuple[Contrast, ...], value_range: ValueRange | None
-) -> np.ndarray:
-    return show_image(replace(read(), contrast=contrast), value_range)
+def _show(sources: Sources, contrast: tuple[Contrast, ...]) -> np.ndarray:
+    inputs = read_inputs(sources)
+    return show_image(replace(inputs.image, contrast=contrast), inputs.value_range)
 
 
 def _encode_labels(strip: Region, tiles: Sequence[TileLabels], dtype: np.dtype) -> list[bytes]:
@@ -128,17 +123,12 @@ def _encode_overlay(
 
 
 def _trace_tile(
-    tile: TileLabels,
-    region: Region,
-    around: Sequence[TileLabels],
-    read_bands: Callable[[], Any],
-    place: Georeference,
+    tile: TileLabels, region: Region, around: Sequence[TileLabels], sources: Sources, place: Georeference
 ) -> Polygons:
     labels, numbers, _ = _assemble_without_gaps(region, around)
     regions = Superpixels(labels, np.zeros((*labels.shape, 3), np.uint8), len(numbers))
-    shapes, fields = describe_superpixels(
-        regions, read_bands(), place, corner=(region[1].start, region[0].start)
-    )
+    bands = read_inputs(sources, with_bands=True).bands.items()
+    shapes, fields = describe_superpixels(regions, bands, place, corner=(region[1].start, region[0].start))
     is_own = (numbers >= tile.first) & (numbers < tile.first + tile.n_spixels)
     fields["label"] = numbers
     return Polygons(shapes[is_own], {name: values[is_own] for name, values in fields.items()})

@@ -89,7 +89,7 @@ def prepare_data(
     given = {TRAIN_SET: train_set, **given}
     image_areas, fingerprints = ranks.on_first_rank(lambda: _inspect_files(given))
     inherited = inherit_training_data([*sources, resume])
-    # Runs that began before version 1.11 keep training on the images that both sets share.
+    # A resumed run without this flag keeps training on the images that both sets share.
     is_separated = not resume or read_checkpoint(resume).get("is_separated", False)
 
     is_disjoint, separated = True, {}

@@ -23,7 +23,7 @@ from lib.outputs.writing import OutputStyle
 from lib.preprocessing.scaling import scale_image
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.signals import Stop, stop_flag
-from lib.tiles import grid, tasks, writing
+from lib.tiles import grid, writing
 from ssn_superpixels import Segmenter, Superpixels, segment_in_tiles
 
 rasterio = pytest.importorskip("rasterio")
@@ -36,7 +36,7 @@ PLACE = {"crs": "EPSG:32632", "transform": rasterio.Affine(0.3, 0, 500_000.1, 0,
 def small_tiles(monkeypatch, tmp_path):
     """Divide IMAGE into 2x3 tiles, and its outputs into two strips."""
     monkeypatch.setattr(grid, "_MAX_WHOLE_PIXELS", 100**2)
-    monkeypatch.setattr(grid, "_MAX_SIDE", 0)
+    monkeypatch.setattr(grid, "_PREFERRED_LIMIT", 0)
     monkeypatch.setattr(writing, "_STRIP_PIXELS", 0)
     monkeypatch.chdir(tmp_path)
 
@@ -150,8 +150,8 @@ def test_a_geotiff_with_nodata_bands_a_mask_and_an_extra_channel(monkeypatch):
     write_geotiff("a.tif", stored, nodata=-9999, tiled=True)
     write_geotiff("mask.tif", np.uint8(rows < 260)[..., None])
     write_geotiff("height.tif", np.float32(disk)[..., None])
-    calls = []
-    monkeypatch.setattr(tasks, "fill_absent", lambda extra, *_: calls.append(extra) or extra)
+    calls, encode = [], Segmenter.encode
+    monkeypatch.setattr(Segmenter, "encode", lambda *given, **more: calls.append(1) or encode(*given, **more))
     inputs = "--bands 4 3 2 --mask mask.tif --extra height.tif"
     run(*f"{inputs} --out o.tif --save_labels l.tif --save_outlines p.gpkg".split(), model="fast")
     assert len(calls) == 4  # The two tiles without data are skipped.
@@ -197,7 +197,7 @@ def test_a_window_equals_that_part_of_the_whole_file(kind):
             file.write(channels, subifds=1, tile=(64, 64), photometric="minisblack", metadata={"axes": "CYX"})
             file.write(channels[:, ::2, ::2], subfiletype=1, tile=(64, 64), photometric="minisblack")
     assert has_windows(Path("a.tif"))
-    part, expected = reader.read(Path("a.tif"), window), reader.read(Path("a.tif")).crop(window)
+    part, expected = reader.read(Path("a.tif"), window), reader.read(Path("a.tif"))[window]
     assert part.has_separate_bands == expected.has_separate_bands
     difference = scale_image(part, None, (0, 255)).astype(int) - scale_image(expected, None, (0, 255))
     assert np.abs(difference).mean() <= (kind == "YCbCr")
@@ -243,7 +243,7 @@ def test_what_cannot_fit_is_rejected_before_it_is_read(monkeypatch, options, mes
         **PLACE,
     ):
         pass
-    monkeypatch.setattr(grid, "_MAX_SIDE", 2048)
+    monkeypatch.setattr(grid, "_PREFERRED_LIMIT", 2048)
     with pytest.raises(InputError, match=message):
         segment.main(["a.tif", *options])
 
