@@ -117,9 +117,12 @@ def make_plan(
     fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_spixels)
     is_merged = connected and (options.fine_factor or fine_factor) != 1
 
-    width = math.sqrt(picture.n_inside / n_spixels)  # of a superpixel
-    usual_factor = choose_factor(pipeline, picture.shape, width, has_detector=has_detector)
-    factor = choose_factor(pipeline, picture.shape, width, options.reduce, has_detector=has_detector)
+    width = math.sqrt(picture.n_counted / n_spixels)  # of a superpixel
+    # A higher resolution for the narrow superpixels in a mask would cost more than the whole image does.
+    usual_width = math.sqrt(math.prod(picture.shape) / n_spixels) if pipeline.variant.hides_outside else width
+    factor = usual_factor = choose_factor(pipeline, picture.shape, usual_width, has_detector=has_detector)
+    if options.reduce is not None:
+        factor = choose_factor(pipeline, picture.shape, width, options.reduce, has_detector=has_detector)
     factor = min(factor, max_factor or factor) if is_merged else 1
     is_low_resolution = pipeline.variant.halves_image and factor > max(pipeline.downsampling, usual_factor)
     savings = LOW_RESOLUTION if is_low_resolution else Savings()

@@ -4,7 +4,7 @@ import logging
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 from pathlib import Path
 from typing import Any
@@ -55,7 +55,7 @@ class Describer:
         check_memory(_BYTES_PER_PIXEL * math.prod(read_image_shape(file)), f"classifying {file}", "split it")
         with stop_flag.raises_at_once():
             inputs = read_inputs(Sources(file, self.reader, extra=extra))
-            image, picture = inputs.image, self.segmenter.prepare(inputs)
+            image, picture = inputs.image, replace(self.segmenter.prepare(inputs), mask=inputs.valid)
             has_network = self.segmenter.model.n_learned_features > 0
             regions = self.segmenter(picture, spixel_size=self.spixel_size, with_features=has_network)
             # Each image has its own scaling, but absolute intensities often define a class.

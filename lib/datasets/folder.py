@@ -59,7 +59,7 @@ class FolderDataset(FileDataset):
 
     Images without ground truth are skipped. Labels from 0 to 2**31 - 1 are kept. If a label map has any other
     value, all its labels are renumbered from 0 in ascending order. Pixels with the label `ignore_label` are
-    void, and so are the nodata pixels of a GeoTIFF file.
+    void, and so are the nodata and transparent pixels of an image.
 
     `channels` holds the keyword arguments of `find_channels`, if the images have extra channels. Error
     messages refer to `root` by the name `parameter`. The dataset contains all splits; see
@@ -137,10 +137,11 @@ class FolderDataset(FileDataset):
         annotations = read_labels(
             self.labels[image_file], picture.shape, image_file, ignored=self.ignore_label
         )
-        image = check_image(SegmentedImage(name, picture.array, annotations, inputs.extra, is_scaled=True))
-        if inputs.inside is not None:
+        extra = None if inputs.extra is None else inputs.blank(inputs.extra)
+        image = check_image(SegmentedImage(name, picture.array, annotations, extra, is_scaled=True))
+        if inputs.valid is not None:
             for labels in image.annotations:
-                labels[~inputs.inside] = VOID
+                labels[~inputs.valid] = VOID
         return image
 
     def __getitem__(self, idx: int) -> SegmentedImage:

@@ -6,15 +6,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from lib.datasets.channels import ChannelFiles
 from lib.datasets.constraints import read_focus, read_inside, read_objects
 from lib.datasets.labels import Label
-from lib.files.geotiff import read_each_band
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
-from lib.outputs.geopackage import bands_of
+from lib.files.values import read_bands
 from lib.preprocessing.flow import channel_inputs
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.points import check_points
 from lib.runtime.defaults import Region
+from lib.runtime.errors import InputError
 
 
 class Sources(NamedTuple):
@@ -48,12 +49,11 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     """Read an image with its mask, extra channels and constraints, and optionally all of its stored bands."""
     file = sources.image if isinstance(sources.image, Path) else None
     reader, window, bands = sources.reader, sources.window, sources.bands or {}
-    image = (
-        reader.read(file, window) if file else accept_image(sources.load(sources.image), reader.value_range)
-    )
-    if with_bands and file:
-        bands = dict(read_each_band(file, window) if window else bands_of(file))
     mask, extra = sources.load(sources.mask), sources.load(sources.extra)
+    if file is None:
+        image = accept_image(sources.load(sources.image), reader.value_range, mask)
+    else:
+        image, bands = reader.read(file, window), read_bands(file, window) if with_bands else {}
     if isinstance(mask, Sequence):
         mask = read_inside(mask, image.shape, sources.image)
     within = read_objects(sources.within, image.shape, file)
@@ -67,3 +67,28 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     return Inputs(
         image, mask, **channels, within=within, focus=focus, value_range=reader.value_range, bands=bands
     )
+
+
+def measure_channels(
+    extras: Sequence[ChannelFiles], reader: ImageReader = DEFAULT_READER
+) -> tuple[list[float], list[float]]:
+    """Return the mean and standard deviation of each extra channel over the valid pixels of all images.
+
+    All files are read. Raises `InputError` if a file cannot be used, if the images differ in their number of
+    channels, or if a channel has no valid value in any image.
+    """
+    sums = []  # Each image adds the number of its valid values, their sum, and the sum of their squares.
+    for extra in extras:
+        inputs = read_inputs(Sources(extra.image, reader, extra=extra))
+        values = inputs.blank(np.asarray(inputs.extra, np.float64))
+        known = np.isfinite(values).sum(axis=(0, 1))
+        sums.append([known, np.nansum(values, axis=(0, 1)), np.nansum(values**2, axis=(0, 1))])
+        if len(known) != len(sums[0][0]):
+            raise InputError(f"{extra}: found {len(known)}, but {extras[0].image} has {len(sums[0][0])}")
+    n_pixels, total, total_squared = np.sum(sums, axis=0)
+    if not n_pixels.all():
+        text = f"{extras[0]}, and those of all other images,"
+        raise InputError(f"{text} have a channel without valid values; check the files and `extra_missing`")
+    mean = total / n_pixels
+    std = np.sqrt(np.maximum(total_squared / n_pixels - mean**2, 0))
+    return mean.tolist(), np.where(std > 0, std, 1).tolist()

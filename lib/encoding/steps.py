@@ -13,7 +13,7 @@ from scipy import fft
 from scipy.ndimage import gaussian_filter, maximum_filter, uniform_filter
 
 from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS, Cues, find_repetition, find_slopes
-from lib.preprocessing.resampling import average_blocks, fill_holes
+from lib.preprocessing.resampling import average_blocks, downsample_mask, fill_holes
 from lib.runtime.notices import MISSING_CHANNEL, log_once
 from lib.runtime.pipeline_settings import PipelineSettings
 
@@ -47,6 +47,7 @@ def describe_steps(
     factor: int,
     settings: PipelineSettings,
     repetition: float | None = None,
+    mask: np.ndarray | None = None,
 ) -> Cues | None:
     """Describe the steps of scalar channels. All channels together weigh as much as a single one.
 
@@ -60,6 +61,8 @@ def describe_steps(
         Weights of the features, the normals and the edges.
     repetition : float, optional
         Factor by which the channels are known to have been upsampled; see also `find_repetition`.
+    mask : ndarray, shape (H, W), bool, optional
+        Pixels to segment. The others count neither as holes nor as flat surroundings.
 
     Returns
     -------
@@ -70,10 +73,11 @@ def describe_steps(
     n_rows, n_cols = (-(-length // block_size) for length in extra.shape[:2])
     steps = np.zeros((n_rows, n_cols, extra.shape[2]), np.float32)
     descriptors = np.zeros((n_rows, n_cols, extra.shape[2], N_CHANNEL_DESCRIPTORS), np.float32)
+    inside = np.ones((n_rows, n_cols), bool) if mask is None else downsample_mask(mask, block_size)
     for idx, values in enumerate(np.moveaxis(extra, 2, 0)):
         # The given channels may themselves have been upsampled, which only the estimate reveals.
         n_repeats = max(repetition if repetition and repetition >= 2 else 1, find_repetition(values))
-        description = _describe_channel(values, block_size, n_repeats)
+        description = _describe_channel(values, inside, block_size, n_repeats)
         if description is not None:
             described.append(description)
             feature, normal, strength = description
@@ -98,25 +102,26 @@ def describe_steps(
 
 
 def _describe_channel(
-    values: np.ndarray, block_size: int, repetition: float
+    values: np.ndarray, inside: np.ndarray, block_size: int, repetition: float
 ) -> tuple[np.ndarray, ...] | None:
     """Return a feature (h, w), normals (h, w, 3) and the strength of the steps (h, w), from 0 to 1."""
     sample = values[::2, ::2]
     levels = np.unique(sample[np.isfinite(sample)])
-    if len(levels) < 2:
+    if len(levels) < 2 or not inside[::2, ::2].any():
         return None
     # The unit is a range that ignores a few extreme values, such as the marker of a saturated sensor.
     low, middle, high = levels[[len(levels) // 20, len(levels) // 2, -1 - len(levels) // 20]].tolist()
     unit = high / 2 - low / 2
     cells = average_blocks(values[..., None], block_size)
     dy, dx = find_slopes(
-        _smooth_cells((cells.astype(np.float64) - middle) / unit, round(repetition / block_size))
+        _smooth_cells((cells.astype(np.float64) - middle) / unit, inside, round(repetition / block_size))
     )
     slope = np.sqrt(dy * dy + dx * dx)
 
     # Rounding turns a gentle slope into terraces, whose edges are not steps.
     quantum = _find_quantum(sample, levels) / unit
-    usual = max(float(np.median(slope[::2, ::2])), quantum / 4, _MIN_SLOPE)
+    usual = max(float(np.median(slope[::2, ::2][inside[::2, ::2]])), quantum / 4, _MIN_SLOPE)
+    slope[~inside], dy[~inside], dx[~inside] = usual, 0, 0
     around = np.full_like(slope, usual)
     for _ in range(2):  # The mean is trimmed, so that a step does not hide itself.
         around = uniform_filter(np.minimum(slope, _TRIM * around + usual), _WINDOW)
@@ -130,7 +135,7 @@ def _describe_channel(
 
     gain = strength / np.maximum(slope, 1e-12)
     # Normals find creases, but they also follow noise, so they count only in a channel with many steps.
-    gate = min(1.0, _NORMAL_GATE * float(np.percentile(strength, 99.5)))
+    gate = min(1.0, _NORMAL_GATE * float(np.percentile(strength[inside], 99.5)))
     length = gate / np.sqrt(slope * slope + usual * usual)
     normals = np.stack([length * dy, length * dx, length * usual], axis=2)
     return _integrate(gain * dy, gain * dx), normals, strength
@@ -147,10 +152,10 @@ def _find_quantum(values: np.ndarray, levels: np.ndarray) -> float:
     return 0.0 if skips or len(levels) <= 3 else gap
 
 
-def _smooth_cells(cells: np.ndarray, repetition: int) -> np.ndarray:
+def _smooth_cells(cells: np.ndarray, inside: np.ndarray, repetition: int) -> np.ndarray:
     """Fill the holes of normalized cells (h, w, 1), and remove what would look like a step but is not."""
     cells = np.where(np.isfinite(cells), cells.clip(-_MAX_VALUE, _MAX_VALUE), np.nan).astype(np.float32)
-    density = max(float(np.isfinite(cells).mean()), 1e-4)
+    density = max(float(np.isfinite(cells[..., 0][inside]).mean()), 1e-4)
     cells = fill_holes(cells)[..., 0]
     if repetition > 1:  # This turns the blocks of a channel with a lower resolution into linear ramps.
         cells = uniform_filter(cells, repetition)

@@ -91,7 +91,10 @@ def read_by_gdal(
         return None
     try:
         file = import_rasterio().open(path, driver="GTiff")
-    except OSError:  # tifffile may know this kind
+    except OSError as error:
+        if "missing codec" in str(error):
+            text = "GDAL lacks the codec of %s, so tifffile reads it, and any georeference is ignored"
+            log_once(logger, "no codec", text, path)
         return None
     with file:
         has_place = georeference_of(file).has_place
@@ -100,10 +103,7 @@ def read_by_gdal(
         if not has_place and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
             return None
         if whole and file.colorinterp[0].name != "palette":
-            part = _to_window(window)
-            pixels = np.ma.MaskedArray(file.read(window=part), file.read_masks(window=part) == 0)
-            pixels = np.moveaxis(pixels, 0, -1)
-            stored = StoredImage(pixels, has_opacity="alpha" in flags[0])
+            stored = _read_all(file, window)
         else:
             stored = read_colors(file, bands, window)
         orientation = None if has_place else tags.valueof(ORIENTATION_TAG)
@@ -244,7 +244,16 @@ def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | Non
         values = np.concatenate([values, file.read(opacity, window=_to_window(window))[..., None]], axis=2)
     pixels = np.ma.MaskedArray(values, np.broadcast_to(is_masked, values.shape))
     has_opacity = bands is None and opacity is not None
-    return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors)
+    return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors, alpha_band=opacity)
+
+
+def _read_all(file: "DatasetReader", window: Region | None) -> StoredImage:
+    """Read all bands. Red, green and blue are one color, which is nodata only where all three are."""
+    part, (_, colors, alpha_band) = _to_window(window), _roles(file)
+    is_empty, is_color = file.read_masks(window=part) == 0, np.isin(file.indexes, colors)
+    is_empty[is_color] = is_empty[is_color].all(axis=0)
+    pixels = np.moveaxis(np.ma.MaskedArray(file.read(window=part), is_empty), 0, -1)
+    return StoredImage(pixels, alpha_band=alpha_band)
 
 
 def _read(

@@ -9,16 +9,15 @@ import numpy as np
 from lib.files.gdal import (
     PIXELS,
     Georeference,
-    _read,
-    _roles,
     georeference_of,
     import_rasterio,
     open_raster,
     read_colors,
 )
+from lib.files.images import read_header
 from lib.files.marks import mark_of
-from lib.files.reading import Bands
-from lib.runtime.defaults import Region
+from lib.files.reading import Bands, turn
+from lib.files.values import read_bands
 
 
 class GeoImage(NamedTuple):
@@ -45,21 +44,11 @@ def read_geotiff(path: Path, *, bands: Bands | None = None) -> GeoImage:
         return GeoImage(pixels, georeference_of(file))
 
 
-def read_each_band(path: Path, window: Region | None = None) -> Iterator[tuple[int, np.ma.MaskedArray]]:
-    """Yield the number from 1, and the values (H, W), of each band of a TIFF file but opacity.
-
-    A band is masked where it holds nodata or is not finite, and where the opacity or the mask of the file is
-    0. Bands named red, green and blue are one colour, which is nodata where all three are. `window`
-    selects rows and columns. Raises `InputError` if the file cannot be read, or rasterio is missing.
-    """
-    with open_raster(path) as file:
-        data, colors, _ = _roles(file)
-        values, is_empty = _read(file, data, window)
-    if colors:
-        is_color = np.isin(data, colors)
-        is_nodata = is_empty[..., is_color].all(axis=2, keepdims=True)
-        is_empty[..., is_color] = is_nodata | ~np.isfinite(values[..., is_color])
-    yield from zip(data, np.moveaxis(np.ma.MaskedArray(values, is_empty), -1, 0), strict=True)
+def read_each_band(path: Path) -> Iterator[tuple[int, np.ndarray]]:
+    """Yield the items of `read_bands`, in the stored orientation like the pixels of `read_geotiff`."""
+    orientation = read_header(Path(path))[1] or 1
+    for band, values in read_bands(path).items():
+        yield band, turn(values, {6: 8, 8: 6}.get(orientation, orientation))  # The others undo themselves.
 
 
 def to_label_geotiff(

@@ -13,6 +13,7 @@ from lib.files.gdal import IN_QGIS, Georeference, check_same_place, read_georefe
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
 from lib.preprocessing.contrast import measure_contrast
 from lib.preprocessing.image import Array, own_copy, to_channels_last
+from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import ValueRange, check_value_range, show_image
 from lib.runtime.defaults import Region
@@ -21,10 +22,12 @@ from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-# Formats that Pillow reads without other programs.
-_FORMATS = (
-    *("AVIF", "BMP", "DDS", "DIB", "GIF", "ICNS", "ICO", "JPEG", "JPEG2000", "MPO", "PCX", "PNG", "PPM"),
-    *("PSD", "QOI", "SGI", "SUN", "TGA", "TIFF", "WEBP", "XBM", "XPM"),
+# Pillow only writes or only identifies these formats, or needs another program for them.
+_OTHER_FORMATS = ("BUFR", "EPS", "GRIB", "HDF5", "MPEG", "PALM", "PDF", "WMF")
+# These TIFF files hold the raw values of a camera, or the overviews and masks that GDAL adds to an image.
+_OTHER_TIFF_SUFFIXES = (
+    *(".3fr", ".arw", ".cr2", ".dcr", ".dng", ".erf", ".fff", ".gpr", ".iiq", ".k25", ".kdc", ".mef", ".mos"),
+    *(".nef", ".nrw", ".orf", ".pef", ".raw", ".rw2", ".rwl", ".sr2", ".srf", ".srw", ".msk", ".ovr"),
 )
 
 _FLOAT_TOLERANCE = 1e-5  # Filters exceed [0, 1] by rounding.
@@ -64,12 +67,13 @@ def read_image(
     that become black and white instead.
 
     `bands` are counted from 1: red, green and blue; magenta and green; or gray. The alpha channel is ignored
-    then. Files of more than three bands need them, unless the fourth is alpha by its tag. Raises `InputError`
+    then. Files of more than three bands need them, unless tags name the three colors. Raises `InputError`
     if the file is missing, is not a readable image or lacks a band, or a setting cannot be used.
     """
     reader = ImageReader(value_range, bands)
     reader.check()
-    image = reader.read(path)
+    image = _unwrap_bytes(reader.read(path))
+    image = replace(image, opacity=None) if bands else image
     if image.has_data is not None:  # Nodata is shown as a color here, but does not affect the scaling.
         if np.isnan(image.colors).any():
             raise InputError(f"{path} has NaN pixels")
@@ -165,22 +169,25 @@ def read_place(image: Path) -> Georeference:
 
 
 def is_image(path: Path) -> bool:
-    """Return True if a file is an image by its suffix, or by its content if the suffix is unknown.
-
-    Raw files of cameras are not: most are TIFF files, but hold a thumbnail, or values of the sensor.
-    """
+    """Return True if a file is an image by its suffix, or by its content if the suffix is unknown."""
     kind = Image.registered_extensions().get(path.suffix.lower())
     if kind is not None:
-        return kind in _FORMATS
+        return kind not in _OTHER_FORMATS
     try:
+        if is_tiff(path):
+            return path.suffix.lower() not in _OTHER_TIFF_SUFFIXES
         with Image.open(path) as image:
-            return image.format in _FORMATS and not (image.format == "TIFF" and path.suffix)
+            return image.format not in _OTHER_FORMATS
     except Exception:  # other files make Pillow raise many kinds of errors
         return False
 
 
 def accept_image(
-    image: Array | Image.Image | RawImage, value_range: ValueRange | None = None, *, name: str = "the image"
+    image: Array | Image.Image | RawImage,
+    value_range: ValueRange | None = None,
+    mask: Array | None = None,
+    *,
+    name: str = "the image",
 ) -> RawImage:
     """Validate an image in memory. Only 8 bits are copied, because a result may refer to them.
 
@@ -189,8 +196,8 @@ def accept_image(
     image : ndarray, Tensor, PIL image or RawImage
         Grayscale or RGB, with or without an alpha channel, as integers or as floats in [0, 1]. The shape is
         (H, W), (H, W, C) or (C, H, W), or that of a batch of one image. A tensor may be on any device.
-    value_range : pair of float, optional
-        Values of black and white. With it, floats may have any range.
+    value_range, mask : optional
+        See `Segmenter.__call__`. With a range, or outside the mask, floats may have any value.
     name : str
         What messages call the image.
 
@@ -212,11 +219,11 @@ def accept_image(
         if pixels.dtype.kind not in "iuf":
             raise InputError(f"must contain integers, or floats in [0, 1], got {pixels.dtype}")
         raw = to_raw_image(StoredImage(pixels, white=1 if pixels.dtype.kind == "f" else None), name)
-        if raw.white == 1 and value_range is None:
-            _check_floats(raw)
-        return raw
     except InputError as error:
         raise InputError(f"{name} {error}") from error
+    if raw.white == 1 and value_range is None:
+        _check_floats(raw, Inputs(raw, mask).valid)
+    return raw
 
 
 def to_raw_image(stored: StoredImage, name: str, *, bands: Bands | None = None) -> RawImage:
@@ -259,6 +266,7 @@ def read_stored(
     By default, the pixels are grey or colours, and an opacity if there are 2 or 4 channels; if `whole`, they
     are all bands. `window` is only for a TIFF file that `has_windows`.
     """
+    path = Path(path)
     stored = tiff.read(path, bands, whole=whole, window=window) if is_tiff(path) else pillow.read(path, bands)
     if stored.pixels.dtype.kind == "c":
         raise InputError("has complex pixels; convert it to their amplitude")
@@ -269,11 +277,23 @@ def _read_picture(path: Path, bands: Bands | None = None, window: Region | None 
     """Read grey or colours in 8 bits or more."""
     stored = read_stored(path, bands, window=window)
     pixels, white = stored.pixels, stored.white
-    if pixels.dtype == np.int8:
-        pixels = pixels.view(np.uint8)
     if white is not None and white < 255:
         pixels, white = np.rint(pixels * (255 / white)).astype(np.uint8), None
     return stored._replace(pixels=pixels, white=white)
+
+
+def _unwrap_bytes(image: RawImage) -> RawImage:
+    """Read signed bytes as unsigned if they wrap around, which means that their file has the wrong tag."""
+    if image.colors.dtype != np.int8 or len(np.unique(image.colors)) < 128:
+        return image
+    unsigned = image.colors.view(np.uint8)
+    as_tagged, unwrapped = (
+        np.abs(np.diff(each.astype(np.int16), axis=1)).sum() for each in (image.colors, unsigned)
+    )
+    if as_tagged <= 1.5 * unwrapped:
+        return image
+    logger.warning("%s is tagged as signed, but its values wrap around; reading it as unsigned", image.name)
+    return replace(image, colors=unsigned, white=255)
 
 
 def _split(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
@@ -284,10 +304,10 @@ def _split(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
     return pixels[..., :-1], opacity / max(1, opacity.max())  # Floats from 0 to 255 have such an alpha too.
 
 
-def _check_floats(image: RawImage) -> None:
+def _check_floats(image: RawImage, valid: np.ndarray | None) -> None:
     """Reject an array of floats outside [0, 1], which is usually a normalized tensor."""
-    valid = image.find_valid()
     values = image.colors if valid is None else image.colors[valid]
     if values.size and (values.min() < -_FLOAT_TOLERANCE or values.max() > 1 + _FLOAT_TOLERANCE):
         advice = "pass it without normalization, or set `value_range` for another range"
-        raise InputError(f"must have floats in [0, 1], got {values.min()} to {values.max()}; {advice}")
+        found = f"got {values.min()} to {values.max()}"
+        raise InputError(f"{image.name} must have floats in [0, 1], {found}; {advice}")

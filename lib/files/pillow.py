@@ -60,6 +60,7 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
         pixels = turn(pixels, image.getexif().get(ExifTags.Base.Orientation))
         has_opacity, has_colors = pixels.shape[2] in (2, 4), pixels.shape[2] >= 3
         stored = StoredImage(pixels, white, has_opacity, is_lossy=is_lossy, has_colors=has_colors)
+        stored = stored._replace(alpha_band=pixels.shape[2] if has_opacity else None)
         return stored if bands is None else stored.with_bands(bands)
 
 

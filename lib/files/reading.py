@@ -30,14 +30,17 @@ class StoredImage(NamedTuple):
     is_inverted: bool = False  # 0 is white
     is_lossy: bool = False  # the edges of a mask have greys
     has_colors: bool = False  # True if the file names the channels red, green and blue, in this order
+    alpha_band: int | None = None  # of the file, counted from 1
 
     def with_bands(self, bands: Bands) -> "StoredImage":
-        """Choose bands, without opacity."""
+        """Choose bands. Fully transparent pixels stay so, unless the alpha channel is one of these bands."""
         check_bands(bands, self.pixels.shape[2])
-        pixels = self.pixels[..., [band - 1 for band in to_channels(bands)]]
-        return self._replace(
-            pixels=pixels, has_opacity=False, has_colors=self.has_colors and tuple(bands) == (1, 2, 3)
-        )
+        alpha = [] if self.alpha_band is None or self.alpha_band in bands else [self.alpha_band]
+        pixels = self.pixels[..., [band - 1 for band in (*to_channels(bands), *alpha)]]
+        if alpha:  # Near infrared is often tagged as alpha, and must not fade the colors.
+            pixels[..., -1] = (pixels[..., -1] != 0) * 255
+        has_colors = self.has_colors and tuple(bands) == (1, 2, 3)
+        return self._replace(pixels=pixels, has_opacity=bool(alpha), has_colors=has_colors)
 
 
 @contextmanager

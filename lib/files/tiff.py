@@ -2,7 +2,9 @@
 
 import logging
 import math
+from contextlib import suppress
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,7 +31,7 @@ from lib.files.reading import (
 )
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
-from lib.runtime.notices import log_once
+from lib.runtime.notices import UNUSED_BANDS, log_once
 
 if TYPE_CHECKING:
     from tifffile import TiffFile, TiffPage, TiffPageSeries
@@ -47,7 +49,7 @@ def read(
 
     Pages of one size count as bands, such as the channels of a microscope. GDAL reads files with a place,
     nodata or a mask, and Pillow those that it turns into colours, such as palettes. If the file
-    `has_windows`, `window` selects rows and columns, which GDAL reads.
+    `has_windows`, `window` selects rows and columns.
     """
     from tifffile import PHOTOMETRIC, TiffFile  # takes time to load
 
@@ -63,35 +65,40 @@ def read(
         kind = page.shape, page.dtype
         alike = [each for each in pictures if (each.keyframe.shape, each.keyframe.dtype) == kind]
         n_alike = sum(each.size // each.keyframe.size for each in alike)
-        is_stack = (whole or bands is not None) and n_alike > 1 == page.samplesperpixel
-        if n_pages > (n_alike if is_stack else 1) and not _has_rows_as_pages(series):
-            read = (
-                f"the {n_alike} pages of the same size and type as the first"
-                if is_stack
-                else "only the first page"
-            )
-            text = "%s has %d pages; reading %s, and likewise in other such files"
+        has_pages_as_bands = n_alike > 1 == page.samplesperpixel and not _has_rows_as_pages(series)
+        if n_pages > (n_alike if has_pages_as_bands else 1) and not _has_rows_as_pages(series):
+            read = f"the {n_alike} pages of the same size and type as" if has_pages_as_bands else "only"
+            text = "%s has %d pages; reading %s the first page, and likewise in other such files"
             log_once(logger, "several pages", text, path, n_pages, read)
+        is_default = bands is None and not whole
+        stack = alike if has_pages_as_bands and not is_default else []
 
-        stored = None if is_stack else read_by_gdal(path, bands, page.tags, whole=whole, window=window)
+        stored = None if stack else read_by_gdal(path, bands, page.tags, whole=whole, window=window)
         if stored is None:
             if window is None:
-                pixels = _read_bands(page, alike if is_stack else [series], is_stack=is_stack)
+                pixels = _read_bands(page, stack or [series], is_stack=bool(stack))
             elif _is_plain(page):
-                pixels, bands = _read_window(path, alike if is_stack else [], bands, window)
+                pixels, bands = _read_window(path, page, stack, bands, window)
             else:
                 return read_converted(path, bands, window)
             if pixels is None:
-                return pillow.read(path, bands)  # which is upright
-            if whole and nodata is not None:  # without GDAL
+                return _read_by_pillow(path, page, bands)  # which is upright
+            if (whole or stack) and nodata is not None:  # without GDAL
                 pixels = np.ma.MaskedArray(pixels, pixels.astype(np.float32) == np.float32(nodata))
-            has_opacity = pixels.shape[2] in (2, 4) and _kind_of_opacity(page) > 0
-            stored = StoredImage(pixels, None, has_opacity, has_colors=page.photometric == PHOTOMETRIC.RGB)
+            alpha_band, is_rgb = _find_alpha_band(page), page.photometric == PHOTOMETRIC.RGB
+            stored = StoredImage(pixels, has_colors=is_rgb, alpha_band=alpha_band)
             if bands is not None:
                 stored = stored.with_bands(bands)
             elif not whole:
-                stored = _picture_in(stored, page, path)
+                stored = _picture_in(stored, page)
             stored = stored._replace(pixels=turn(stored.pixels, page.tags.valueof(ORIENTATION_TAG)))
+        n_bands = n_alike if has_pages_as_bands else page.samplesperpixel
+        if is_default and stored.pixels.shape[2] < n_bands:
+            text = (
+                "%s has %d bands, but superpixels use only %d, as in other such files; select others "
+                "with `bands`, or add them with `extra_bands`"
+            )
+            log_once(logger, UNUSED_BANDS, text, path, n_bands, stored.pixels.shape[2])
         white = None if page.photometric == PHOTOMETRIC.PALETTE else _white_of(page)
         is_lossy = any(word in repr(page.compression) for word in ("JPEG", "JP2000", "WEBP"))
         return stored._replace(white=white, is_inverted=page.photometric == 0, is_lossy=is_lossy)
@@ -99,14 +106,21 @@ def read(
 
 def has_windows(path: Path) -> bool:
     """Return True if parts of a file can be read on their own, which needs an upright TIFF and rasterio."""
-    from tifffile import TiffFile  # takes time to load
+    from tifffile import PHOTOMETRIC, TiffFile  # takes time to load
 
     if not is_tiff(path) or find_spec("rasterio") is None:
         return False
     with named_errors(path, "image"), TiffFile(path) as tiff:
         series = tiff.series[0]
         is_unusual = series.is_truncated or series.is_multifile or _has_rows_as_pages(series)
-        return not is_unusual and read_header(path)[1] in (None, 1)
+        if is_unusual or read_header(path)[1] not in (None, 1):
+            return False
+        if _is_plain(tiff.pages.first):
+            return True
+        with suppress(InputError):  # GDAL lacks some codecs, and converts CIELAB in another way than Pillow.
+            read_converted(path, None, np.s_[0:1, 0:1])
+            return tiff.pages.first.photometric != PHOTOMETRIC.CIELAB
+    return False
 
 
 def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
@@ -145,14 +159,43 @@ def _is_plain(page: "TiffPage") -> bool:
 
 
 def _read_window(
-    path: Path, stack: "list[TiffPageSeries]", bands: Bands | None, window: Region
+    path: Path, first: "TiffPage", stack: "list[TiffPageSeries]", bands: Bands | None, window: Region
 ) -> tuple[np.ndarray, Bands | None]:
     """Read a window of the first page, or of the needed pages of a stack; also return `bands` among these."""
-    pages = [page.index for series in stack for page in series if page is not None] or [0]
+    pages = [page for series in stack for page in series if page is not None] or [first]
     if stack and bands is not None:
         check_bands(bands, len(pages))
         pages, bands = [pages[band - 1] for band in bands], tuple(range(1, len(bands) + 1))
-    return read_pages(path, pages, window), bands
+    with suppress(OSError):  # GDAL can read a part of a large strip, but lacks the codecs of slide scanners.
+        return read_pages(path, [page.index for page in pages], window), bands
+    return np.concatenate([_decode_window(page.aspage(), window) for page in pages], axis=2), bands
+
+
+def _decode_window(page: "TiffPage", window: Region) -> np.ndarray:
+    """Decode the tiles or strips of a page that overlap a window with tifffile; return (h, w, C)."""
+    n_planes, _, height, width, n_samples = page.shaped
+    sides = np.array((page.tilelength, page.tilewidth) if page.is_tiled else (page.rowsperstrip, width))
+    start, stop = np.transpose([(each.start, each.stop) for each in window])
+    first, end, grid = start // sides, -(-stop // sides), -(-np.array((height, width)) // sides)
+    pixels = np.zeros((*(end - first) * sides, n_planes, n_samples), page.dtype)
+    for plane, *cell in product(range(n_planes), *map(range, first, end)):
+        idx = int(np.ravel_multi_index((plane, *cell), (n_planes, *grid)))
+        page.parent.filehandle.seek(page.dataoffsets[idx])
+        content = page.parent.filehandle.read(page.databytecounts[idx])
+        block, *_ = page.decode(content or None, idx, jpegtables=page.jpegtables)
+        if block is not None:  # Scanners omit empty tiles.
+            top, left = (cell - first) * sides
+            pixels[top : top + block.shape[1], left : left + block.shape[2], plane] = block[0]
+    rows, cols = map(slice, start - first * sides, stop - first * sides)
+    return pixels[rows, cols].reshape(*stop - start, -1)
+
+
+def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None) -> StoredImage:
+    try:
+        return pillow.read(path, bands)
+    except OSError:
+        page.asarray()  # If a codec is missing, the error of tifffile names it and its package.
+        raise
 
 
 def _read_bands(page: "TiffPage", series: "list[TiffPageSeries]", *, is_stack: bool) -> np.ndarray | None:
@@ -186,23 +229,23 @@ def _white_of(page: "TiffPage") -> int | None:
     return None if dtype is None or dtype.kind == "f" or n_bits == 8 * dtype.itemsize else 2**n_bits - 1
 
 
-def _kind_of_opacity(page: "TiffPage") -> int:
-    """Return 0 if the last band is no opacity, 1 if colours are multiplied by it, else 2, as the tag does."""
-    untagged = 2 if page.photometric == 2 and page.samplesperpixel == 4 else 0  # as OpenCV writes it
-    return int(page.extrasamples[-1]) if page.extrasamples else untagged
+def _find_alpha_band(page: "TiffPage") -> int | None:
+    """Return the number of the alpha channel among the samples of a pixel, counted from 1, or None."""
+    if not page.extrasamples:  # OpenCV writes RGBA without this tag.
+        return 4 if page.photometric == 2 and page.samplesperpixel == 4 else None
+    first = page.samplesperpixel - len(page.extrasamples) + 1
+    return next((band for band, is_alpha in enumerate(page.extrasamples, first) if is_alpha), None)
 
 
-def _picture_in(stored: StoredImage, page: "TiffPage", path: Path) -> StoredImage:
-    """Return grey or colours, with their opacity if the last band is that."""
-    pixels = stored.pixels
-    n_bands, is_rgb = pixels.shape[2], page.photometric == 2
-    if n_bands > 4 or (n_bands in (2, 4) and not stored.has_opacity and not is_rgb):
-        raise must_choose(n_bands)
-    if n_bands == 4 and not stored.has_opacity:
-        text = "%s has a fourth band, which is ignored in all such files; select other bands with `bands`"
-        log_once(logger, "fourth band", text, path)
-        return stored._replace(pixels=pixels[..., :3])
-    if stored.has_opacity and _kind_of_opacity(page) == 1:
+def _picture_in(stored: StoredImage, page: "TiffPage") -> StoredImage:
+    """Return the gray values or the colors, followed by the alpha channel if there is one."""
+    pixels, alpha = stored.pixels, [stored.alpha_band - 1] if stored.alpha_band else []
+    n_bands = pixels.shape[2] - len(alpha)
+    if n_bands not in (1, 3):
+        if not stored.has_colors:
+            raise must_choose(pixels.shape[2])
+        pixels = pixels[..., [0, 1, 2, *alpha]]
+    if 1 in page.extrasamples:  # The colors are premultiplied.
         colors = np.minimum(pixels[..., :-1], pixels[..., -1:])
         pixels[..., :-1] = colors / np.maximum(opacity_of(pixels), 1e-9)
-    return stored
+    return stored._replace(pixels=pixels, has_opacity=bool(alpha))

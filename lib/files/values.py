@@ -45,10 +45,27 @@ def read_values(path: Path, name: str | None = None, *, window: Region | None = 
     with named_errors(path, "image"):
         stored = read_stored(path, whole=True, window=window)
     values = to_measurements(stored.pixels, path)
-    if stored.has_opacity:
-        values[values[..., -1] == 0, :-1] = np.nan
+    if stored.alpha_band:
+        is_data = np.arange(values.shape[2]) != stored.alpha_band - 1
+        values[(values[..., ~is_data] == 0) & is_data] = np.nan
         values = values[..., :1] if values.shape[2] == 2 else values
     return values
+
+
+def read_bands(path: Path, window: Region | None = None) -> dict[int, np.ndarray]:
+    """Read the stored values (H, W) of each band of an image, by its number from 1.
+
+    A band is a channel or a page of the file, but not its alpha channel. The values are upright, and masked
+    where they are nodata, not finite or transparent.
+    """
+    with named_errors(path, "image"):
+        stored = read_stored(path, whole=True, window=window)
+    bands = dict(enumerate(np.moveaxis(stored.pixels, 2, 0), start=1))
+    is_transparent = np.ma.getdata(bands.pop(stored.alpha_band)) == 0 if stored.alpha_band else False
+    return {
+        band: np.ma.MaskedArray(values, ~np.isfinite(values) | is_transparent)
+        for band, values in bands.items()
+    }
 
 
 def to_measurements(array: np.ndarray, path: Path) -> np.ndarray:

@@ -84,7 +84,9 @@ class MergeTree:
         return number_by_first(parent[:n_leaves])
 
 
-def merge_graph(graph: RegionGraph, n_least: int = 1, *, cost_function: MergeCost | None = None) -> MergeTree:
+def merge_graph(
+    graph: RegionGraph, n_least: int | np.ndarray = 1, *, cost_function: MergeCost | None = None
+) -> MergeTree:
     """Merge regions until no adjacent regions remain, or until `n_least` regions are left.
 
     Each round merges all pairs of mutual nearest neighbors, because the order of distant merges does not
@@ -94,6 +96,8 @@ def merge_graph(graph: RegionGraph, n_least: int = 1, *, cost_function: MergeCos
     Merges are ordered by rank before cost. The rank is 0 within a refined superpixel, 1 within an object of
     the mask constraints, and 2 or 3 across objects.
 
+    If the graph has `parts`, each of them is merged as if it were alone, and may have its own `n_least`.
+
     `cost_function` replaces `merge_cost`. It is called once per round, with the graph of that round.
 
     Raises an InputError if a mean of the features is not finite, or if the costs are invalid.
@@ -102,8 +106,10 @@ def merge_graph(graph: RegionGraph, n_least: int = 1, *, cost_function: MergeCos
         raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
     graph = graph._replace(**{name: copy(getattr(graph, name)) for name in ("sizes", *_AVERAGED)})
     n_regions = len(graph.sizes)
-    rank, n_before = 0, 0  # n_before counts the merges of lower ranks
+    parts = np.zeros(n_regions, np.int64) if graph.parts is None else graph.parts
+    rank, n_wanted = 0, np.bincount(parts) - n_least  # merges in each part
     height = np.zeros(n_regions)  # cost of the last merge of a region
+    absorbed_at = np.full(n_regions, np.nan)  # cost of the merge that ended a region; 0 if its rank is lower
     rounds: list[tuple[np.ndarray, ...]] = []  # cost, rank, round, surviving region, absorbed region
     # Indexing with `take` and `compress` keeps the rows of `edges` contiguous, which halves the total time.
     while graph.edges.shape[1] > 0:
@@ -111,16 +117,18 @@ def merge_graph(graph: RegionGraph, n_least: int = 1, *, cost_function: MergeCos
         if graph.settled is not None or graph.objects is not None:
             ranks = _rank_merges(graph, edges)
             if ranks.min() > rank:
-                rank, n_before = ranks.min(), sum(len(costs) for costs, *_ in rounds)
-                height[:] = 0
+                rank, height[:], absorbed_at = ranks.min(), 0, np.minimum(absorbed_at, 0)
             cost, edges = cost[ranks <= rank], edges.compress(ranks <= rank, axis=1)
-        lowest = cost.min()  # no later merge costs less
-        n_first = sum(np.count_nonzero(costs <= lowest) for costs, ranks, *_ in rounds if ranks[0] == rank)
-        if n_before + n_first >= n_regions - n_least:
-            break
-        merged = _find_mutual_nearest(cost, edges, n_regions, len(rounds))
+        merged = _find_mutual_nearest(cost, edges, parts, len(rounds))
         kept, absorbed = edges.take(merged, axis=1)
-        height[kept] = np.maximum.reduce([cost[merged], height[kept], height[absorbed]])
+        lowest = np.full(len(n_wanted), np.inf)  # No later merge of a part costs less.
+        np.minimum.at(lowest, parts[kept], cost[merged])
+        n_final = np.bincount(parts[absorbed_at <= lowest.take(parts)], minlength=len(n_wanted))
+        if (n_final >= n_wanted).all():
+            break
+        height[kept] = absorbed_at[absorbed] = np.maximum.reduce(
+            [cost[merged], height[kept], height[absorbed]]
+        )
         rounds.append(
             (height[kept], np.full(len(kept), rank), np.full(len(kept), len(rounds)), kept, absorbed)
         )
@@ -128,7 +136,9 @@ def merge_graph(graph: RegionGraph, n_least: int = 1, *, cost_function: MergeCos
     if not rounds:
         return MergeTree(graph.leaves, np.empty((0, 2), np.int64), np.empty(0))
     cost, ranks, round_idx, kept, absorbed = (np.concatenate(values) for values in zip(*rounds, strict=True))
-    order = np.lexsort([kept, round_idx, cost, ranks])[: n_regions - n_least]  # ties go to the earlier round
+    order = np.lexsort([kept, round_idx, cost, ranks, parts[kept]])  # ties go to the earlier round
+    part = parts[kept[order]]
+    order = order[np.arange(len(order)) - np.searchsorted(part, part) < n_wanted[part]]
     node_at = list(range(n_regions))  # current tree node of each region
     children: list[int] = []
     for node, (one, other) in enumerate(
@@ -178,19 +188,25 @@ def _rank_merges(graph: RegionGraph, edges: np.ndarray) -> np.ndarray:
     return ranks
 
 
-def _find_mutual_nearest(cost: np.ndarray, edges: np.ndarray, n_regions: int, round_idx: int) -> np.ndarray:
+def _find_mutual_nearest(
+    cost: np.ndarray, edges: np.ndarray, parts: np.ndarray, round_idx: int
+) -> np.ndarray:
     """Return indices of edges that are the cheapest of both their regions, at most one for each region."""
-    cheapest = np.full(n_regions, np.inf)
+    cheapest = np.full(len(parts), np.inf)
     for ends in edges:
         np.minimum.at(cheapest, ends, cost)
     candidates = np.flatnonzero(cost <= np.minimum(*cheapest.take(edges)))
     edges = edges.take(candidates, axis=1)
-    if np.bincount(edges.ravel()).max(initial=0) <= 1:
+    tied = np.flatnonzero(np.bincount(edges.ravel()) > 1)
+    if len(tied) == 0:
         return candidates
     # Ties are broken at random in each round. If they were broken by index, a row of equal regions would
     # merge only one pair per round.
-    priority = np.random.default_rng(round_idx).permutation(len(candidates))
-    first = np.full(n_regions, len(candidates))
+    priority, part_of_edge = np.zeros_like(candidates), parts.take(edges[0])
+    for part in np.unique(parts[tied]):
+        in_part = np.flatnonzero(part_of_edge == part)
+        priority[in_part] = np.random.default_rng(round_idx).permutation(len(in_part))
+    first = np.full(len(parts), len(candidates))
     for ends in edges:
         np.minimum.at(first, ends, priority)
     return candidates[priority == np.minimum(*first.take(edges))]

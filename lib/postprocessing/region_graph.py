@@ -80,6 +80,7 @@ class RegionGraph(NamedTuple):
     contours: np.ndarray | None = None  # (H, W), float32: boundary map of the image
     extra_contours: np.ndarray | None = None  # (H, W), float32: boundary map of the extra channels
     features: np.ndarray | None = None  # (H, W, C), float32: pixel features; None without a boundary map
+    parts: np.ndarray | None = None  # (n_regions,): part of a mask, or image of a batch, with its own count
 
     def squared_differences(self) -> np.ndarray:
         """Return the squared difference of each mean feature across each edge, (E, C + K)."""
@@ -207,6 +208,7 @@ def rebuild_graph(
         focus=reorder(graph.focus),
         tracked_means=reorder(graph.tracked_means),
         embedding=reorder(graph.embedding),
+        parts=reorder(graph.parts),
     )
 
 

@@ -1,4 +1,10 @@
-"""The input of an image as it was read or given, and its conversion for the networks."""
+"""The input of an image as it was read or given, and its conversion for the networks.
+
+A pixel is valid unless it is nodata, NaN, fully transparent or outside the mask. Invalid pixels affect
+neither the scaling, nor the extra channels, nor any measurement. Two rules keep the labels that programs rely
+on. Transparent pixels, and the nodata of video frames, are segmented as white instead of getting the label
+-1. The networks of a model without `Variant.hides_outside` take the pixels outside a mask as context.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,9 +14,10 @@ import numpy as np
 
 from lib.preprocessing.flow import Flow
 from lib.preprocessing.image import Array, Focus, Picture, as_array, drop_leading_axes
+from lib.preprocessing.masks import fill_invalid
 from lib.preprocessing.points import check_points
 from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import ValueRange, fill_invalid, scale_image, show_image
+from lib.preprocessing.scaling import ValueRange, scale_image, show_image
 from lib.runtime.errors import InputError
 
 
@@ -39,6 +46,10 @@ class Inputs:
     def valid(self) -> np.ndarray | None:
         """The pixels whose values count, which are `inside` and not transparent; None stands for all."""
         return self.image.find_valid(self.inside)
+
+    def blank(self, values: np.ndarray) -> np.ndarray:
+        """Return float channels (H, W, C) with NaN at the invalid pixels."""
+        return values if self.valid is None else np.where(self.valid[..., None], values, np.nan)
 
     def to_picture(self, *, hides_outside: bool = True) -> Picture:
         """Validate the constraints and scale the colors: the part of `Segmenter.prepare` without a model."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -16,6 +17,9 @@ class Contrast(NamedTuple):
     lower_quartile: float
     upper_quartile: float
     noise: float  # standard deviation
+    margin: float = 0  # fraction of the values that are one constant far from all others
+    scene_low: float = math.inf  # These two are the range without constant extremes.
+    scene_high: float = -math.inf
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,8 +47,8 @@ class RawImage:
         return self.white == (1 if self.colors.dtype.kind == "f" else 255)
 
     def find_valid(self, mask: np.ndarray | None = None) -> np.ndarray | None:
-        """Return the pixels that have data, are mostly opaque and lie in a `mask`; None stands for all."""
-        is_opaque = None if self.opacity is None else self.opacity > self.opacity.max() / 2
+        """Return the pixels that have data, are not transparent and lie in a `mask`; None stands for all."""
+        is_opaque = None if self.opacity is None else self.opacity > 0
         conditions = [each for each in (self.has_data, is_opaque, mask) if each is not None]
         return np.logical_and.reduce(conditions) if conditions else None
 

@@ -55,6 +55,11 @@ def average_blocks(values: np.ndarray, factor: int) -> np.ndarray:
     return resize_measured(values, lambda channel: np.asarray(Image.fromarray(channel).reduce(factor)))
 
 
+def downsample_mask(mask: np.ndarray, factor: int) -> np.ndarray:
+    """Return which blocks of `factor` x `factor` pixels hold a pixel of a mask (H, W)."""
+    return average_blocks(mask[..., None].astype(np.float32), factor)[..., 0] > 0
+
+
 def upsample_cells(cells: np.ndarray, factor: int, shape: tuple[int, ...]) -> np.ndarray:
     """Interpolate float32 values (h, w, C) of `average_blocks` bilinearly at all pixels, (H, W, C)."""
     if factor == 1:

@@ -9,7 +9,6 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-from scipy.ndimage import distance_transform_edt
 
 from lib.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
 from lib.preprocessing.raw_image import Contrast, RawImage
@@ -29,6 +28,7 @@ _MAX_NOISE = 8 / 255  # The gain never raises the standard deviation of the nois
 _MAX_STEP = 16 / 255  # Consecutive stored values end up at most this far apart.
 _BLANK_SPAN = 16 / 255  # A `value_range` that leaves less of an image gives a warning.
 _FLAT_SPAN = 4 / 255  # So does an automatic range that leaves less of the values between the quartiles.
+_SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So does a margin of this fraction that leaves less of the rest.
 
 _MIN_SIGNAL = 6  # Quartiles that are this many standard deviations of the noise apart show structure.
 _N_ROWS = 32  # are converted at once, because float64 for all pixels would take 50 bytes per pixel
@@ -82,16 +82,6 @@ def show_image(image: RawImage, value_range: ValueRange | None = None) -> np.nda
 def to_uint8(image_rgb: np.ndarray) -> np.ndarray:
     """Return a result of `scale_image` as uint8."""
     return image_rgb if image_rgb.dtype == np.uint8 else np.rint(255 * image_rgb).astype(np.uint8)
-
-
-def fill_invalid(image_rgb: np.ndarray, valid: np.ndarray | None) -> np.ndarray:
-    """Give each invalid pixel the color of the nearest valid one, so that the networks find no edge there."""
-    if valid is None or valid.all() or not valid.any():
-        return image_rgb
-    rows, cols = distance_transform_edt(~valid, return_distances=False, return_indices=True)
-    filled = image_rgb.copy()
-    filled[~valid] = image_rgb[rows[~valid], cols[~valid]]
-    return filled
 
 
 def check_value_range(value_range: ValueRange | None) -> None:
@@ -176,12 +166,17 @@ def _warn_if_blank(image: RawImage, contrast: Sequence[Contrast], value_range: V
 
 def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequence[ValueRange]) -> None:
     """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
-    if image.is_displayable and ranges[0] == (0, image.white):
-        return
-    described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
-    text = "%s: black to white is %s; `value_range` replaces this automatic range"
-    log_once(logger, "range", text, image.name, described, level=logging.INFO)
+    if not (image.is_displayable and ranges[0] == (0, image.white)):
+        described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
+        text = "%s: black to white is %s; `value_range` replaces this automatic range"
+        log_once(logger, "range", text, image.name, described, level=logging.INFO)
     for each, (black, white) in zip(contrast, ranges, strict=True):
+        if each.margin > _MIN_MARGIN and 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black):
+            text = (
+                "%s has a large constant area, which leaves little contrast for its other values; if that "
+                "area is a margin, exclude it with `mask`, or set `value_range` %g %g"
+            )
+            log_once(logger, "flat range", text, image.name, each.scene_low, each.scene_high)
         bulk = each.upper_quartile - each.lower_quartile
         if not image.is_displayable and _MIN_SIGNAL * each.noise < bulk < _FLAT_SPAN * (white - black):
             text = (

@@ -14,6 +14,7 @@ logging.addLevelName(RESULT, "RESULT")
 quiet = Event()  # set by a script to log only results, warnings and errors, and to show no progress
 
 logged: dict[Hashable, object] = {}  # the first call of `log_once` by its key; a new run clears it
+UNUSED_BANDS = "unused bands"  # key of the warning about bands of a file that are not segmented
 MISSING_CHANNEL = "missing channel"  # key of the warning about an extra channel without any value
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from threading import Lock
 from typing import Any, TypeAlias
 
 import torch
@@ -19,6 +20,9 @@ Mapper: TypeAlias = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any
 
 _MAX_THREADS = 8  # They keep a GPU busy while the CPU reads, merges and writes.
 _MAX_PIXELS = 2**25  # in all images that are in progress, which limits the memory
+
+_lock = Lock()
+_saved_counts: list[int] = []  # one entry for each open block of `one_thread`
 
 
 def count_threads(device: torch.device, n_pixels: int, wanted: int | None = None) -> int:
@@ -45,16 +49,26 @@ def worker_threads(n_threads: int) -> Iterator[Mapper]:
     if n_threads <= 1:
         yield map
         return
-    n_before = torch.get_num_threads()
-    torch.set_num_threads(1)
     pool = ThreadPoolExecutor(n_threads, initializer=torch.set_num_threads, initargs=(1,))
-    try:
-        yield partial(_map_ahead, pool, n_threads + 1)
-    finally:
+    with one_thread():
         try:
+            yield partial(_map_ahead, pool, n_threads + 1)
+        finally:
             pool.shutdown(cancel_futures=True)
-        finally:  # Ctrl-C may interrupt the wait.
-            torch.set_num_threads(n_before)
+
+
+@contextmanager
+def one_thread() -> Iterator[None]:
+    """Let PyTorch use one thread. Blocks in several threads all restore the number from before the first."""
+    with _lock:
+        n_now = torch.get_num_threads()  # In a new thread, PyTorch would otherwise reset the number later.
+        _saved_counts.append(_saved_counts[0] if _saved_counts else n_now)
+        torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        with _lock:
+            torch.set_num_threads(_saved_counts.pop())
 
 
 def _map_ahead(

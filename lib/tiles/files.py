@@ -26,12 +26,13 @@ from lib.runtime.signals import stop_flag
 from lib.runtime.threads import count_threads
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
-from lib.tiles.grid import assemble, plan_tiles, whole
+from lib.tiles.grid import assemble, plan_tiles, shape_of, whole
 from lib.tiles.scheduling import Scheduler, open_scheduler
 from lib.tiles.tasks import measure_tiles, segment_tiles
 from lib.tiles.writing import TiledResult, write_tiled_labels, write_tiled_overlay, write_tiled_polygons
 
 _TIFF_SUFFIXES = (".tif", ".tiff")
+_TILE_BYTES = 60  # per pixel of a tile with wide superpixels, which is downsampled
 _INPUT_BYTES, _OUTPUT_BYTES = 12, 30  # per pixel, to read a whole file, and to write the whole outputs
 
 
@@ -72,6 +73,8 @@ def _segment(
 ) -> TiledResult:
     shape = read_image_shape(job.image)
     tiles = plan_tiles(shape, spixel_size)
+    n_pixels = max(math.prod(shape_of(tile.window)) for tile in tiles)
+    check_memory(_TILE_BYTES * n_pixels, f"a tile of {job.image}", "lower `spixel_size`")
     stored = _open_sources(job, reader, shape)
     sources = stored._replace(bands=None)  # Only a GeoPackage needs them.
     contrasts = scheduler.compute(measure_tiles(sources, tiles), "reading")

@@ -6,19 +6,18 @@ tiles run in four phases, like the colors of a 2x2 checkerboard, so a tile waits
 earlier phases. Each task reads its own input, so that no pixels wait in memory for it.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from dask import delayed
 
 from lib.datasets.sources import Sources, read_inputs
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.preprocessing.raw_image import Contrast
+from lib.runtime.threads import one_thread
 from lib.segmenter import Segmenter
 from lib.tiles.grid import Tile, TileLabels, assemble, relative_to
 
@@ -63,6 +62,7 @@ def _measure_tile(sources: Sources) -> tuple[Contrast, ...] | None:
     return None if is_empty else measure_contrast(inputs.image, inputs.inside)
 
 
+@one_thread()  # Workers then do not compete, and all of them round in the same way.
 def _segment_tile(
     shared: _Shared,
     tile: Tile,
@@ -83,20 +83,8 @@ def _segment_tile(
         return TileLabels(tile.window)
     # Unlike the pixels outside the user's mask, those of earlier tiles remain context for the networks.
     picture = replace(picture, mask=None if is_free.all() else is_free)
-    with _one_thread():
-        regions = segmenter(picture, spixel_size=shared.spixel_size)
+    regions = segmenter(picture, spixel_size=shared.spixel_size)
     kept = np.flatnonzero(np.bincount(regions.labels[core][is_free[core]]))
     numbers = np.full(len(regions.sizes) + 1, OUTSIDE, np.int32)  # The last entry is for `OUTSIDE`.
     numbers[kept] = np.arange(len(kept))
     return TileLabels.compress(tile.window, numbers[regions.labels], regions.colors[kept])
-
-
-@contextmanager
-def _one_thread() -> Iterator[None]:
-    """Let PyTorch use one thread, so that workers do not compete, and all of them round in the same way."""
-    n_before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(n_before)

@@ -13,9 +13,9 @@ from lib.datasets.channels import (
     find_channels,
     find_frame_channels,
     match_channels,
-    measure_channels,
 )
 from lib.datasets.folder import FolderDataset
+from lib.datasets.sources import measure_channels
 from lib.files.images import read_mask
 from lib.files.places import leave_out_files
 from lib.runtime.errors import InputError

@@ -139,7 +139,7 @@ def test_fourth_band_without_a_meaning_is_left_out(tmp_path, caplog):
     values = np.concatenate([IMAGE_RGB, GREY], axis=2)
     path = write(tmp_path / "a.tif", values, photometric="rgb", extrasamples=["unspecified"])
     np.testing.assert_array_equal(read_image(path), IMAGE_RGB)
-    assert "a.tif has a fourth band, which is ignored" in caplog.text
+    assert "a.tif has 4 bands, but superpixels use only 3" in caplog.text
     np.testing.assert_array_equal(read_image(path, bands=(4,)), as_rgb(GREY, 255))
 
 
@@ -204,7 +204,7 @@ def test_pages_count_as_bands(tmp_path, caplog, options):
     for part in pages if "append" in options else [pages]:
         tifffile.imwrite(tmp_path / "a.tif", part, **options)
     np.testing.assert_array_equal(read_image(tmp_path / "a.tif"), as_rgb(pages[0][..., None], 255))
-    assert "a.tif has 4 pages; reading only the first page" in caplog.text
+    assert "a.tif has 4 bands, but superpixels use only 1" in caplog.text
     np.testing.assert_array_equal(read_values(tmp_path / "a.tif"), np.moveaxis(pages, 0, 2))
     expected = np.moveaxis(pages[[3, 0, 1]], 0, 2)
     np.testing.assert_array_equal(read_image(tmp_path / "a.tif", bands=(4, 1, 2)), expected)

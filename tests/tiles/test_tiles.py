@@ -2,6 +2,7 @@
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import dask
@@ -72,8 +73,9 @@ def test_a_size_gives_superpixels_of_equal_size_in_any_image():
     specks = np.zeros((60, 80), bool)
     specks[::20, ::20] = True
     assert segmenter(IMAGE[:60, :80], spixel_size=20, mask=specks).n_measured == 12
-    with pytest.raises(InputError, match="`spixel_size` cannot be combined with `n_spixels`"):
-        segmenter(IMAGE, 50, spixel_size=20)
+    for call, image in ((segmenter, IMAGE), (segmenter.labels, batch), (segmenter.segment_batch, batch)):
+        with pytest.raises(InputError, match="`spixel_size` cannot be combined with `n_spixels`"):
+            call(image, 200, spixel_size=20)
 
 
 def test_a_size_works_for_folders_and_videos():
@@ -117,6 +119,45 @@ def test_nothing_is_read_before_the_labels_are_computed():
     assert labels.min().compute() == 0
     with pytest.raises(InputError, match=r"`mask` is \(3, 4\), but the image is \(300, 340\)"):
         in_tiles(IMAGE, mask=np.ones((3, 4)))
+
+
+@pytest.mark.parametrize("chunks", [(60, 70, 3), (150, 340, 1), (300, 340, 3)])
+def test_a_lazy_reduction_is_computed_once(chunks):
+    calls, stored = [], da.from_array(IMAGE, chunks)
+    maximum = stored.max().map_blocks(lambda value: calls.append(1) or value, meta=np.empty((), np.uint8))
+    labels = in_tiles(stored / maximum, mask=stored[..., 0] <= maximum).compute()
+    assert len(calls) == 1
+    np.testing.assert_array_equal(labels, in_tiles(IMAGE / IMAGE.max()).compute())
+
+
+def test_tiles_restore_the_threads_of_pytorch():
+    n_before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    try:
+        in_tiles(IMAGE).compute(scheduler="threads", num_workers=4)
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(torch.get_num_threads).result() == torch.get_num_threads() == 3
+    finally:
+        torch.set_num_threads(n_before)
+
+
+def test_tiles_follow_the_value_range():
+    stored = np.uint16(IMAGE) + 1000
+    stored[:40, :40] = 60_000
+    clipped = np.uint8(np.minimum(stored - 1000, 255))
+    np.testing.assert_array_equal(in_tiles(stored, value_range=(1000, 1255)), in_tiles(clipped))
+
+
+def test_pixels_outside_the_mask_do_not_scale_the_tiles():
+    mask = np.indices((300, 340))[1] > 50
+    dark, bright = (np.where(mask[..., None], np.uint16(IMAGE), np.uint16(fill)) for fill in (0, 60_000))
+    np.testing.assert_array_equal(in_tiles(dark, mask=mask), in_tiles(bright, mask=mask))
+
+
+def test_a_superpixel_may_reach_almost_three_widths_into_the_next_tile():
+    mask = np.zeros((300, 340), bool)
+    mask[20:23, 110 : 113 + 3 * SIZE - 2] = True  # The first tile ends at column 113.
+    assert in_tiles(IMAGE, mask=mask).max().compute() == 0
 
 
 def test_all_tiles_share_one_scaling():
@@ -182,6 +223,17 @@ WRITERS = {
     "inverted": lambda: tifffile.imwrite("a.tif", IMAGE[..., 0], photometric="miniswhite"),
     "palette": lambda: Image.fromarray(IMAGE).quantize().save("a.tif"),
     "bits": lambda: Image.fromarray(IMAGE[..., 0] > 99).save("a.tif"),
+    "CMYK": lambda: Image.fromarray(IMAGE).convert("CMYK").save("a.tif"),
+    "Aperio": lambda: tifffile.imwrite("a.tif", IMAGE, tile=(64, 48), compression=33005),
+    "PNG strips": lambda: tifffile.imwrite("a.tif", IMAGE, rowsperstrip=70, compression="png"),
+    "JPEG 2000 planes": lambda: tifffile.imwrite(
+        "a.tif",
+        IMAGE.transpose(2, 0, 1),
+        photometric="rgb",
+        planarconfig="separate",
+        tile=(64, 64),
+        compression="jpeg2000",
+    ),
     "YCbCr": lambda: tifffile.imwrite("a.tif", IMAGE, tile=(64, 64), compression="jpeg"),
 }
 
@@ -200,7 +252,7 @@ def test_a_window_equals_that_part_of_the_whole_file(kind):
     part, expected = reader.read(Path("a.tif"), window), reader.read(Path("a.tif"))[window]
     assert part.has_separate_bands == expected.has_separate_bands
     difference = scale_image(part, None, (0, 255)).astype(int) - scale_image(expected, None, (0, 255))
-    assert np.abs(difference).mean() <= (kind == "YCbCr")
+    assert np.abs(difference).mean() <= (kind in ("YCbCr", "CMYK"))
 
 
 def test_other_formats_are_read_whole_and_segmented_in_tiles(monkeypatch):
@@ -257,7 +309,7 @@ def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
         with open("a.tif", "r+b") as file:
             file.seek(-20_000, os.SEEK_END)
             file.write(bytes(9000))
-        expected = pytest.raises(InputError, match=r"a\.tif is not a readable image \(.*(ZIPDecode|TIFFRead)")
+        expected = pytest.raises(InputError, match=r"a\.tif is not a readable image")
     elif failure == "full disk":
         monkeypatch.setattr(writing, "_encode_overlay", lambda *_: open("/dev/full", "wb", 0).write(b"a"))  # noqa: SIM115
         expected = pytest.raises(RunError, match=r"cannot write o\.tif \(No space left")
