@@ -58,7 +58,7 @@ def compute_in_strips(
     model: SuperpixelModel,
     folder: Path | None = None,
 ) -> Tensor:
-    """Assemble the features (1, C, H, W) of an image from `compute_rows`, which runs `model` on some rows.
+    """Assemble the features (B, C, H, W) of images from `compute_rows`, which runs `model` on some rows.
 
     The result is in a temporary file of `folder`, if one is given.
     """
@@ -71,7 +71,8 @@ def compute_in_strips(
     for strip in _split_rows(height, n_rows, n_context):
         part = compute_rows(strip.with_context)
         if strip.rows.start == 0:
-            features = allocate((1, height, width, part.shape[1]), part.device, folder=folder).movedim(-1, 1)
+            size = len(part), height, width, part.shape[1]
+            features = allocate(size, part.device, folder=folder).movedim(-1, 1)
         features[:, :, strip.rows] = strip.crop(part)
     return features
 

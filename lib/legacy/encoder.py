@@ -5,6 +5,7 @@ of the boundary network. Stored checkpoints depend on them.
 """
 
 import sys
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,9 +36,15 @@ TRAINED_FIT = CameraFit(border_weight=0.0, curvature_penalty=0.0, n_l1_fits=sys.
 class GatedEncoder(Encoder):
     """The encoder of `lib.legacy.composite.CompositeSSNModel`."""
 
-    def _encode(
-        self, picture: Picture, small: Picture, plan: Plan, given: Tensor | None, folder: Path | None
+    def _encode_groups(
+        self, pictures: Sequence[Picture], plan: Plan, given: Tensor | None, folder: Path | None
+    ) -> Iterator[list[PixelMaps]]:
+        return ([self._encode_gated(picture, plan, given, folder)] for picture in pictures)
+
+    def _encode_gated(
+        self, picture: Picture, plan: Plan, given: Tensor | None, folder: Path | None
     ) -> PixelMaps:
+        small = picture.downsample(plan.factor)
         settings, factor = self.model.pipeline, plan.factor
         with self.stopwatch.stage("conversion"):
             described, motion = self._describe_own(small, factor)
@@ -46,7 +53,7 @@ class GatedEncoder(Encoder):
             others = small if speed is None else replace(small, flow=None)
             guidance = describe_channels(picture, others, factor, settings, weight=self.weight)
         is_guided = trust > 0 or bool(guidance.cues)
-        contours = self._detect(small, plan) if plan.with_contours else None
+        contours = self._detect([small], plan)[0] if plan.with_contours else None
         if contours is not None and trust > 0:
             predicted, trust = self._predict(described, speed, small.rgb, contours)
             guidance = guidance._replace(cues=[*guidance.cues, predicted])
@@ -56,14 +63,14 @@ class GatedEncoder(Encoder):
             residual = upsample_cells(speed.features, speed.factor, small.shape)
 
         def compute_rows(rows: slice) -> Tensor:
-            features = self._run_network(small, plan.n_spixels, described.channels, rows)
+            features = self._run_network([small], plan.n_spixels, described.channels[None], rows)
             if trust == 0 and residual is None:
                 features = features[:, :n_base]
             features[:, n_base:] *= trust
             if residual is not None:  # The speed is added to the last learned feature.
                 features[:, -1:] += to_device(as_batch(residual[rows]), self.device)
             features[:, n_base:] *= self.weight
-            return append_features(features, 0, None if guide is None else guide[rows])
+            return append_features(features, 0, None if guide is None else guide[None, rows])
 
         features = (
             compute_in_strips(compute_rows, small.shape, self.model, folder) if given is None else given
@@ -75,8 +82,8 @@ class GatedEncoder(Encoder):
         )
         return PixelMaps(picture, small, plan, features, contours, *extra_maps, is_guided)
 
-    def _raw_channels(self, maps: PixelMaps) -> np.ndarray:
-        return self._describe_own(maps.small, maps.factor)[0].channels
+    def _raw_channels(self, small: Picture, factor: int) -> np.ndarray:
+        return self._describe_own(small, factor)[0].channels
 
     def _describe_own(self, small: Picture, factor: int) -> tuple[NetworkInput, Motion | None]:
         """Describe the channels that the model was trained on. Flow also has a `Motion`."""

@@ -117,6 +117,7 @@ def build_region_graph(
     sample_step: int = 1,
     extra_contours: np.ndarray | None = None,
     merge_features: np.ndarray | None = None,
+    parts: np.ndarray | None = None,
 ) -> RegionGraph:
     """Build the region adjacency graph of a label map.
 
@@ -135,27 +136,37 @@ def build_region_graph(
         boundary refinement.
     merge_features : ndarray, shape (H, W, K), float32, optional
         Features that count only in the cost of a merge.
+    parts : ndarray, shape (n_regions,), optional
+        The image of each region, if `leaves` holds a batch.
     """
     sizes = np.bincount(leaves.ravel() - OUTSIDE)[1:].astype(np.float64)
-    means = average_regions(leaves, sizes, features, sample_step)
+    means = average_regions(leaves, sizes, features, sample_step, parts)
     if merge_features is not None:
         values = torch.from_numpy(merge_features).movedim(-1, 0)
-        means = np.hstack([means, average_regions(leaves, sizes, values, sample_step)])
-    graph = RegionGraph(leaves, sizes, means, *_find_edges(leaves, len(sizes), contours, extra_contours))
+        means = np.hstack([means, average_regions(leaves, sizes, values, sample_step, parts)])
+    edges, boundaries = _find_edges(leaves, len(sizes), contours, extra_contours)
+    graph = RegionGraph(leaves, sizes, means, edges, boundaries, parts=parts)
     if contours is None:
         return graph
     pixel_features = features.movedim(0, -1).cpu().numpy()
     return graph._replace(contours=contours, extra_contours=extra_contours, features=pixel_features)
 
 
-def average_regions(leaves: np.ndarray, sizes: np.ndarray, features: Tensor, sample_step: int) -> np.ndarray:
+def average_regions(
+    leaves: np.ndarray, sizes: np.ndarray, features: Tensor, sample_step: int, parts: np.ndarray | None = None
+) -> np.ndarray:
     """Return the mean features (C, H, W) of each region, (n_regions, C) float64."""
     n_regions, sampled = len(sizes), leaves[::sample_step, ::sample_step]
     n_sampled = np.bincount(sampled.ravel() - OUTSIDE, minlength=n_regions + 1)[1:]
     if n_sampled.all():
         features = features[:, ::sample_step, ::sample_step]
-    else:
+    elif parts is None:
         sampled, n_sampled = leaves, sizes.astype(np.int64)
+    else:  # Only the images with an unsampled region need all of their pixels.
+        needs_all = np.isin(parts, parts[n_sampled == 0])
+        sampled = np.where(needs_all[leaves], leaves, OUTSIDE)
+        sampled[::sample_step, ::sample_step] = leaves[::sample_step, ::sample_step]
+        n_sampled = np.where(needs_all, sizes, n_sampled)
     n_channels, height, width = features.shape
     n_rows = height if sizes.max(initial=0) <= _MAX_FLOAT32_PIXELS else max(1, _MAX_FLOAT32_PIXELS // width)
     sums = np.zeros((n_regions + 1, n_channels))  # on the CPU, because MPS has no float64

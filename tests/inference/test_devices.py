@@ -81,6 +81,23 @@ def test_gpu_waits_for_labels_and_means_only(gpu):
     assert fetched.total() == 2
 
 
+@pytest.mark.parametrize(("model", "name"), [("fast", None), ("fast", "extra"), ("fast_flow", "flow")])
+def test_the_waits_do_not_grow_with_the_batch(gpu, model, name):
+    if gpu.type == "cuda":
+        pytest.skip("counted on the simulated device")
+    from far_device import fetched
+
+    segmenter, waits = Segmenter.from_checkpoint(model, device=gpu), []
+    for n_images in (2, 8):
+        images, channels = torch.rand(n_images, 3, 33, 40).to(gpu), torch.zeros(n_images, 2, 33, 40)
+        channels[:, :, 9:22, 12:25] = 3
+        inputs = {name: channels.to(gpu)} if name else {}
+        fetched.clear()
+        assert segmenter.labels(images, 9, **inputs).device == images.device
+        waits.append(fetched.total())
+    assert waits[0] == waits[1] > 0
+
+
 def test_gpu_takes_the_branches_of_cuda(gpu):
     if gpu.type == "cuda":
         pytest.skip("counted on the simulated device")
