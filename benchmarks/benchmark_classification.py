@@ -11,8 +11,8 @@ import numpy as np
 from skimage.segmentation import slic
 
 from lib import cli
+from lib.classification.fitting import Describer, fit_and_evaluate
 from lib.classification.forest import describe
-from lib.classification.run import Describer, fit_and_evaluate
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.folder import FolderDataset
 from lib.files.images import DEFAULT_READER, read_image

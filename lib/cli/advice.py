@@ -52,7 +52,7 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
     verdict = f"the gain of training over {baseline} is {gain} in {METRICS[training.metric].symbol}"
     if gain.mean > 0 and not gain.is_shown:
         verdict += ", which is not significant"
-    _, unit = lib.scenes_of(training.data.scored_set)
+    _, unit = lib.groups_of(training.data.scored_set)
     doubts = list_doubts(gain, unit, is_held_out=training.data.is_disjoint)
     command = inference_command(args, training, weights, with_extra=with_extra)
     return f"{'; '.join([choice, verdict, *doubts])}: {command}"

@@ -67,7 +67,7 @@ class FileDataset(Dataset[SegmentedImage]):
         return [_split_frame_number(file)[0] for file in self.image_files]
 
     @property
-    def scenes(self) -> Sequence[Any]:
+    def groups(self) -> Sequence[Any]:
         """The independent sample to which each image belongs: its numbered sequence, or its own index."""
         sequences = self.sequence_keys
         return sequences if len(set(sequences)) >= _MIN_HELD_OUT or self.has_videos else range(len(self))
@@ -164,15 +164,15 @@ def hold_out(
     if before and not held_out:
         text = "the earlier validation images are missing; the run may already have trained on the new ones"
         logger.warning(text)
-    scenes = dataset.scenes  # This also caches `has_videos`, so the subsets inherit its value.
-    videos = list(dict.fromkeys(scenes))
+    groups = dataset.groups  # This also caches `has_videos`, so the subsets inherit its value.
+    videos = list(dict.fromkeys(groups))
     if not held_out:
         if not in_blocks and every != "auto":
             held_out = list(range(0, len(dataset), every))
         elif 1 < len(videos) < len(dataset) and dataset.has_videos:
             n_videos = count_held_out(len(videos), every)
             chosen = {videos[idx * len(videos) // n_videos] for idx in range(n_videos)}
-            held_out = [idx for idx, video in enumerate(scenes) if video in chosen]
+            held_out = [idx for idx, video in enumerate(groups) if video in chosen]
         else:
             held_out = _find_blocks(dataset.image_files, every)
     train_set = dataset.subset(sorted({*range(len(dataset))}.difference(held_out)))
@@ -217,12 +217,12 @@ def _split_frame_number(file: Path) -> tuple[tuple[Path, str, str], int]:
     return (file.parent, before, after), int(number or 0)
 
 
-def scenes_of(dataset: Any) -> tuple[Sequence[Any], str]:
-    """Return `FileDataset.scenes`, and the noun for them: "images", "videos" or "groups of images"."""
-    scenes = dataset.scenes if isinstance(dataset, FileDataset) else range(len(dataset))
-    if len(set(scenes)) == len(scenes):
-        return scenes, "images"
-    return scenes, "videos" if dataset.has_videos else "groups of images"
+def groups_of(dataset: Any) -> tuple[Sequence[Any], str]:
+    """Return `FileDataset.groups`, and the noun for them: "images", "videos" or "groups of images"."""
+    groups = dataset.groups if isinstance(dataset, FileDataset) else range(len(dataset))
+    if len(set(groups)) == len(groups):
+        return groups, "images"
+    return groups, "videos" if dataset.has_videos else "groups of images"
 
 
 def fingerprint(dataset: Any) -> str:

@@ -55,7 +55,7 @@ class BSDSDataset(FileDataset):
             self.label_files += [[file] for file in label_files]
 
     @property
-    def scenes(self) -> range:
+    def groups(self) -> range:
         return range(len(self))  # The images are numbered, but are not video frames.
 
     def read(self, image_file: Path, label_files: list[Path]) -> SegmentedImage:

@@ -12,7 +12,7 @@ from os.path import dirname
 from pathlib import Path
 from typing import Any
 
-from lib.datasets.annotation_files import DRAWN_SUFFIXES, VECTOR_SUFFIXES, VectorFile, read_annotations
+from lib.datasets.annotation_files import DRAWN_SUFFIXES, read_annotations
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import find_ground_truth
 from lib.datasets.channels import find_channels
@@ -30,6 +30,7 @@ from lib.datasets.labels import (
     unpack,
 )
 from lib.datasets.sources import Sources, read_inputs
+from lib.datasets.vector_files import VECTOR_SUFFIXES, VectorFile
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
 from lib.files.listing import NAME, list_below, list_visible, log_left_out
 from lib.files.marks import read_mark

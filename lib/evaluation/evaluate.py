@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from lib.datasets.base import check_image, scenes_of
+from lib.datasets.base import check_image, groups_of
 from lib.datasets.loaders import evaluation_loader, usable_workers
 from lib.evaluation.figures import write_curves, write_sheets
 from lib.evaluation.label_folders import compare_runs
@@ -152,7 +152,7 @@ def run_evaluation(
         seconds = _find_seconds(runs, each, done, out_dir)
         set_rows = score(runs, each.dataset, each.name)
         rows += set_rows
-        summaries += summarize(set_rows, seconds, scenes_of(each.dataset)[0])
+        summaries += summarize(set_rows, seconds, groups_of(each.dataset)[0])
         comparisons += compared
         means = [row for row in summaries if row["dataset"] == each.name and not row["video"]]
         results[each.name] = means + compared

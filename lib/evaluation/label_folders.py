@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from lib.datasets.base import FileDataset, SegmentedImage, printable_name, scenes_of
+from lib.datasets.base import FileDataset, SegmentedImage, groups_of, printable_name
 from lib.datasets.label_maps import LabelMapFile
 from lib.evaluation.methods import Method, NetworkMethod, Setting
-from lib.evaluation.tables import RUN, Row, error_column, group, score_scenes, standard_error, summarize
+from lib.evaluation.tables import RUN, Row, error_column, group, score_groups, standard_error, summarize
 from lib.files.listing import list_below
 from lib.files.places import IMAGE_WORDS
 from lib.files.reading import named_errors
@@ -97,13 +97,13 @@ def compare_runs(rows: Sequence[Row], dataset: Any) -> tuple[list[Row], list[Row
     means = [summary for summary in summarize(rows) if not summary["video"]]
     their_rows, *rows_of_models = group(rows, RUN).values()
     their_means, *means_of_models = means
-    scenes, _ = scenes_of(dataset)
+    groups, _ = groups_of(dataset)
     differences = []
     for our_rows, our_means in zip(rows_of_models, means_of_models, strict=True):
         difference = {name: our_means[name] for name in ("dataset", *RUN, "images", "pairs")}
         difference["method"] = our_means["method"].replace("@", " - ")
         for metric in [name for name in ALL_METRICS if name in our_means]:
-            ours, theirs = score_scenes(our_rows, metric, scenes), score_scenes(their_rows, metric, scenes)
+            ours, theirs = score_groups(our_rows, metric, groups), score_groups(their_rows, metric, groups)
             difference[metric] = our_means[metric] - their_means[metric]
             difference[error_column(metric)] = standard_error(np.subtract(ours, theirs).tolist())
         differences.append(difference)

@@ -55,11 +55,11 @@ def mean(values: Iterable[float]) -> float:
     return float(np.mean(kept)) if kept else math.nan
 
 
-def score_scenes(rows: Iterable[Row], metric: str, scenes: Iterable[Any]) -> list[float]:
-    """Return the mean of a metric in each scene, such as a video. `scenes` has one entry per image."""
+def score_groups(rows: Iterable[Row], metric: str, groups: Iterable[Any]) -> list[float]:
+    """Return the mean of a metric in each group, such as a video. `groups` has one entry per image."""
     scene_scores: dict[Any, list[float]] = {}
-    for scene, image_rows in zip(scenes, group(rows, ["image"]).values(), strict=True):
-        scene_scores.setdefault(scene, []).append(mean(row[metric] for row in image_rows))
+    for key, image_rows in zip(groups, group(rows, ["image"]).values(), strict=True):
+        scene_scores.setdefault(key, []).append(mean(row[metric] for row in image_rows))
     return [mean(values) for values in scene_scores.values()]
 
 
@@ -91,7 +91,7 @@ def to_rows(entries: Iterable[Mapping[str, Any]]) -> list[Row]:
     return rows
 
 
-def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), scenes: Sequence[Any] = ()) -> list[Row]:
+def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), groups: Sequence[Any] = ()) -> list[Row]:
     """Return the mean scores of each run on a dataset, followed by its means on each video.
 
     Here, a video is any folder in the name of an image. Metrics are averaged over the pairs of image and
@@ -99,8 +99,8 @@ def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), scenes: Sequen
     each image, and averages over the images. NaN values are skipped. For example, the mean IoU without
     segment 0 is NaN if an annotation has no other segment.
 
-    `seconds` holds the time of each run, and `scenes` the independent sample of each image. If both are
-    given, the means on the dataset get their time, and standard errors over the scenes.
+    `seconds` holds the time of each run, and `groups` the independent sample of each image. If both are
+    given, the means on the dataset get their time, and standard errors over the groups.
     """
     video_rows = [{**row, "video": row["image"].rpartition("/")[0]} for row in rows if "/" in row["image"]]
     columns = ("dataset", "video", *RUN)
@@ -124,7 +124,7 @@ def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), scenes: Sequen
         summary["seconds"] = median  # The summaries of single videos get no time.
         for name in WITH_ERRORS:
             if name in summary:
-                summary[error_column(name)] = standard_error(score_scenes(run_rows, name, scenes))
+                summary[error_column(name)] = standard_error(score_groups(run_rows, name, groups))
     return summaries
 
 

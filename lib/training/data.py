@@ -10,12 +10,12 @@ from typing import Any
 
 from lib.datasets.base import FileDataset, check_image, fingerprint
 from lib.datasets.folder import FolderDataset
+from lib.datasets.ground_truth import has_objects, survey_objects
 from lib.datasets.provenance import count_seen_files, describe_training_data, inherit_training_data
 from lib.datasets.splits import separate
 from lib.files.weights import read_checkpoint
 from lib.runtime import ranks
 from lib.runtime.errors import InputError
-from lib.training.ground_truth import has_objects, survey_objects
 
 logger = logging.getLogger(__name__)
 
@@ -137,8 +137,8 @@ def _thin_out(videos: Any, max_frames: int | None) -> Any:
     """Return about `max_frames` evenly spaced frames of videos, and at least one frame of each video."""
     if max_frames is None:
         return videos
-    step, scenes = math.ceil(len(videos) / max_frames), videos.scenes
-    return videos.subset([idx for idx in range(len(videos)) if (idx - scenes.index(scenes[idx])) % step == 0])
+    step, groups = math.ceil(len(videos) / max_frames), videos.groups
+    return videos.subset([idx for idx in range(len(videos)) if (idx - groups.index(groups[idx])) % step == 0])
 
 
 def _is_unseen(val_set: Any, inherited: Sequence[str]) -> bool:

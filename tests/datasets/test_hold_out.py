@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from lib.datasets.base import FileDataset, SegmentedImage, count_held_out, hold_out, scenes_of
-from lib.evaluation.tables import score_scenes
+from lib.datasets.base import FileDataset, SegmentedImage, count_held_out, groups_of, hold_out
+from lib.evaluation.tables import score_groups
 from lib.training.gain import measure_gain
 
 NAMES = ["{}/{:03}.jpg", "images/{}_{}.jpg", "{}/{} (copy).png"]
@@ -36,7 +36,7 @@ class Sequences(FileDataset):
 
 
 def count_samples(dataset):
-    return len(set(scenes_of(dataset)[0]))
+    return len(set(groups_of(dataset)[0]))
 
 
 @pytest.mark.parametrize("n_classes", [1, 2, 3, 7])
@@ -62,7 +62,7 @@ def test_whole_videos_are_held_out_and_counted(n_videos, every, n_held_out, name
     assert not training.sequences() & held_out.sequences()
     assert (len(held_out), len(training)) == (10 * n_held_out, 10 * (n_videos - n_held_out))
     assert count_samples(held_out) == n_held_out
-    assert scenes_of(held_out)[1] == "videos"
+    assert groups_of(held_out)[1] == "videos"
 
 
 def test_few_videos_are_few_samples():
@@ -100,7 +100,7 @@ def test_false_positive_rate_on_videos():
     def score_checkpoint():
         scores = rng.normal(0, 0.003, 6)[videos] + rng.normal(0, 0.001, len(videos))
         rows = [{"image": idx, "asa": score} for idx, score in enumerate(scores)]
-        return score_scenes(rows, "asa", held_out.scenes)
+        return score_groups(rows, "asa", held_out.groups)
 
     n_significant = sum(measure_gain([score_checkpoint() for _ in range(4)]).is_shown for _ in range(n_runs))
     assert n_significant <= 0.03 * n_runs

@@ -83,7 +83,7 @@ def fit_and_evaluate(
     classifier = fit_classifier(fitted)
     logger.info("fitted on %d images, with the classes %s", len(fitted), ", ".join(classes.names))
 
-    sources = dataset.scenes if dataset.has_videos else map(file_sha256, dataset.image_files)
+    sources = dataset.groups if dataset.has_videos else map(file_sha256, dataset.image_files)
     _, scenes = np.unique([str(source) for source in sources], return_inverse=True)
     is_unseen = ~np.isin(scenes, scenes[find_trained_images(checkpoint, dataset)])
     is_scored = is_unseen & ~np.isin(scenes, scenes[is_fitted])
