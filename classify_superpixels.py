@@ -1,7 +1,7 @@
-"""Predict a class mask for each image of a folder, from a few annotated images.
+"""Predict the classes and the objects in each image of a folder, from a few annotated images.
 
 A classifier is fitted on the superpixels of --data_root in each run, which takes seconds. A model that was
-trained with --recipe adapt gives the best masks. The table classes.csv measures each class in each image.
+trained with --recipe adapt gives the best masks. Two tables measure each class and each object.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from typing import Any
 
 import lib
 from lib import cli
+from lib.cli.types import number
 from lib.runtime.defaults import COMPOSITE
+from lib.runtime.notices import UNUSED_BANDS, skip_warning
 
 logger = logging.getLogger(__name__)
 
@@ -22,10 +24,16 @@ EXAMPLES = (
     "python %(prog)s images --data_root data --weights log/best_model.pth",
     "python %(prog)s images --data_root data --ignore_label 0 --spixel_size 8",
 )
+MAIN_OPTIONS = (
+    *("image", "data_root", "base_model_weights", "spixel_size", "out_dir", "save_outlines"),
+    *("min_object_area", "labels", "ignore_label", "class_field", "label_maps", "bands", "extra"),
+)
 
 
 def build_parser() -> cli.Parser:
-    parser = cli.Parser(__doc__, usage="IMAGE ... --data_root DIR [options]", examples=EXAMPLES)
+    parser = cli.Parser(
+        __doc__, usage="IMAGE ... --data_root DIR [options]", examples=EXAMPLES, main_options=MAIN_OPTIONS
+    )
     main = parser.add_argument_group("main options")
     main.add_argument(
         "image", nargs="+", metavar="IMAGE", help="classify these image files, folders or patterns"
@@ -35,9 +43,21 @@ def build_parser() -> cli.Parser:
     text = "load this checkpoint or pretrained model, which may be adapted or composite"
     cli.add_shared(main, "base_model_weights", aliases=["--weights", "--comp_model_weights"], help=text)
     cli.add_shared(main, "spixel_size", default=16, help="make superpixels this many pixels wide on average")
-    text = "write masks/, overlays/ and classes.csv to this folder"
+    text = "write masks/, objects/, overlays/, classes.csv and objects.csv to this folder"
     main.add_argument("--out_dir", type=Path, default=Path("classes"), metavar="DIR", help=text)
-    cli.add_shared(parser.add_argument_group("images and ground truth"), *cli.FOLDER_OPTIONS)
+    text = (
+        "write the objects as polygons to a .geojson or .gpkg file, which may hold {name}, or to a folder; "
+        "without a path, outlines/ gets .gpkg for georeferenced images, and otherwise .geojson"
+    )
+    main.add_argument("--save_outlines", nargs="?", const=True, metavar="PATH", help=text)
+    text = "count only objects of at least this many pixels; default: a twentieth of the median annotated one"
+    main.add_argument("--min_object_area", type=number(float, low=0), metavar="PIXELS", help=text)
+    truth = parser.add_argument_group("images and ground truth")
+    cli.add_shared(truth, *cli.FOLDER_OPTIONS)
+    text = "take the classes from this field of vector and VIA files, or from none; default: the evident one"
+    truth.add_argument("--class_field", metavar="NAME", help=text)
+    text = "say what the values of label maps stand for; default: a guess, which the log gives"
+    truth.add_argument("--label_maps", choices=("classes", "instances"), help=text)
     text = "The same sources must cover the annotated images and the other images."
     cli.add_shared(parser.add_argument_group("extra channels", text), "extra", "extra_bands", "extra_missing")
     cli.add_shared(parser, "device")
@@ -49,24 +69,46 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     args = build_parser().parse_args(argv)
     loaded, device = load_model(args), lib.resolve_device(args.device)
     segmenter = lib.Segmenter(loaded.model, loaded.scales, device=device, merging=loaded.merging)
-    describer = lib.Describer(segmenter, args.spixel_size, cli.image_reader(args))
+    skip_warning(UNUSED_BANDS)  # The classifier uses all bands.
     dataset: Any = cli.open_dataset(args, "data_root")
-    channels = cli.channel_options(args)
     dataset.extras = cli.check_channels(args, loaded, dataset.extras)
+    jobs = plan_jobs(args, loaded, [file for files in dataset.label_files for file in files])
+    features = lib.FeatureReader(segmenter, args.spixel_size, dataset.reader)
+    features.check_memory([*dataset.image_files, *(job.image for job in jobs)])
+    features.reader = dataset.reader = lib.choose_bands(dataset.reader, dataset.image_files[0])
+    with lib.own_folder(args.out_dir):
+        classes = lib.find_classes(dataset, class_field=args.class_field, label_maps=args.label_maps)
+        weights = Path(args.base_model_weights)
+        classifier, scores = lib.fit_and_evaluate(features, classes, weights, args.min_object_area)
+        lib.classify_images(features, classifier, classes, jobs, args.out_dir, weights.name)
+    return scores.ious
+
+
+def plan_jobs(
+    args: argparse.Namespace, loaded: lib.LoadedModel, label_files: list[Path]
+) -> list[lib.ImageJob]:
+    """Find the images to classify, and name their outputs."""
+    channels = cli.channel_options(args)
 
     def find_extras(images: Sequence[Path]) -> Sequence[lib.ChannelFiles]:
         return cli.check_channels(args, loaded, lib.find_channels(images, **(channels or {})))
 
     overlays, masks = (f"{args.out_dir}/{folder}/{{name}}.png" for folder in ("overlays", "masks"))
+    outlines = f"{args.out_dir}/outlines/" if args.save_outlines is True else args.save_outlines
     options = lib.ImageOptions(
-        image=args.image, channel_sources=args.extra or (), out=overlays, save_labels=masks
+        image=args.image,
+        channel_sources=args.extra or (),
+        out=overlays,
+        save_labels=masks,
+        save_outlines=outlines,
     )
-    label_files = [file for files in dataset.label_files for file in files]
     jobs, _, _ = lib.plan_jobs(options, find_extras if channels else None, skipped=label_files)
-    with lib.own_folder(args.out_dir):
-        classifier, classes, ious = lib.fit_and_evaluate(describer, dataset, args.base_model_weights)
-        lib.classify_images(describer, classifier, classes, jobs, args.out_dir / "classes.csv")
-    return ious
+    for idx, job in enumerate(jobs):  # Unless the user has named a format, it follows the image.
+        path = job.files.outlines
+        if path and not outlines.endswith(path.suffix) and lib.is_geotiff(job.image):
+            jobs[idx] = job._replace(files=job.files._replace(outlines=path.with_suffix(".gpkg")))
+    lib.check_outputs(jobs, args.out_dir, label_files)
+    return jobs
 
 
 def load_model(args: argparse.Namespace) -> lib.LoadedModel:

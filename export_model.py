@@ -44,7 +44,7 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> tuple[int, int, float]:
     args = build_parser().parse_args(argv)
 
-    return lib.export_model(lib.load_model(args.weights), args.out)
+    return lib.export_model(lib.load_model(args.weights), args.out, lib.inherit_training_data([args.weights]))
 
 
 if __name__ == "__main__":

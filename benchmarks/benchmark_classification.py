@@ -1,21 +1,23 @@
 """Compare the masks of classify_superpixels.py with those of the same classifier on SLIC's superpixels.
 
 All methods are fitted on the train folder of --data_root, and evaluated on its test folder. The result is
-the mean IoU of the classes other than the background. SLIC's superpixels are described by their colors alone.
+the mean IoU of the classes other than the background, and the F1 score and the count of their objects.
 """
 
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
 from skimage.segmentation import slic
 
 from lib import cli
-from lib.classification.fitting import Describer, fit_and_evaluate
-from lib.classification.forest import describe
+from lib.classification.classes import find_classes
+from lib.classification.evaluation import fit_and_evaluate
+from lib.classification.features import FeatureReader
+from lib.classification.objects import f1_score
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.folder import FolderDataset
-from lib.files.images import DEFAULT_READER, read_image
+from lib.files.images import DEFAULT_READER
+from lib.preprocessing.image import Picture
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
 from lib.segmenter import Segmenter, count_superpixels
 from lib.superpixels import Superpixels
@@ -25,12 +27,13 @@ EXAMPLES = ("%(prog)s --data_root nuclei --weights log/best_model.pth",)
 SPIXEL_SIZE, SLIC_COMPACTNESS = 16, 20
 
 
-def describe_with_slic(file: Path, extra: None) -> tuple[Superpixels, np.ndarray]:
-    """Return SLIC's superpixels of an image, and the mean and deviation of their colors."""
-    image_rgb = read_image(file)
-    n_spixels = count_superpixels(SPIXEL_SIZE, (image_rgb.shape[0], image_rgb.shape[1]))
-    regions = Superpixels(slic(image_rgb, n_spixels, SLIC_COMPACTNESS, start_label=0), image_rgb, n_spixels)
-    return regions, describe(regions, [image_rgb])
+class SlicReader(FeatureReader):
+    """Describe SLIC's superpixels, which have neither learned features nor a boundary map."""
+
+    def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
+        n_spixels = count_superpixels(self.spixel_size, picture.shape)
+        labels = slic(picture.rgb, n_spixels, SLIC_COMPACTNESS, start_label=0)
+        return Superpixels(labels, picture.rgb, n_spixels), [], np.zeros(picture.shape, np.uint8)
 
 
 def build_parser() -> cli.Parser:
@@ -50,12 +53,15 @@ def build_parser() -> cli.Parser:
 def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     """Print and return the IoU of each method."""
     args = build_parser().parse_args(argv)
-    dataset, results = FolderDataset(args.data_root), {}
+    classes, results = find_classes(FolderDataset(args.data_root)), {}
     for name, weights in {"SLIC": "none", "fast": DEFAULT_BASE_WEIGHTS, "adapted": args.weights}.items():
-        ours = Describer(Segmenter.from_checkpoint(weights), SPIXEL_SIZE, DEFAULT_READER)
-        _, _, ious = fit_and_evaluate(describe_with_slic if name == "SLIC" else ours, dataset, weights)
+        reader_class = SlicReader if name == "SLIC" else FeatureReader
+        reader = reader_class(Segmenter.from_checkpoint(weights), SPIXEL_SIZE, DEFAULT_READER)
+        _, (ious, of_classes) = fit_and_evaluate(reader, classes, weights)
+        matches = sum(of_classes.values(), np.zeros(3, int))
         results[name] = float(np.nanmean([iou for each, iou in ious.items() if each != "background"]))
-        print(f"{name}: IoU {results[name]:.3f}")
+        counts = f"F1 {f1_score(matches):.3f}, {matches[1]} of {matches[2]} objects"
+        print(f"{name}: IoU {results[name]:.3f}, {counts}")
     return results
 
 

@@ -1,133 +1,134 @@
 """Give each class of the ground truth the same identity in all images of a dataset."""
 
 import logging
-from collections import defaultdict
-from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
+from collections import Counter
+from dataclasses import dataclass
 from typing import NamedTuple
+from unicodedata import normalize
 
 import numpy as np
-from PIL import Image, UnidentifiedImageError
-from scipy import ndimage
 from skimage.measure import label as find_components
+from skimage.util import map_array
 
-from lib.datasets.annotation_files import DrawnImage
-from lib.datasets.base import SegmentedImage, renumber
+from lib.classification.label_values import (
+    BACKGROUND,
+    Legend,
+    describe_segments,
+    interpret_values,
+    unify_palettes,
+)
+from lib.datasets.class_names import Key
 from lib.datasets.folder import FolderDataset
-from lib.datasets.label_maps import LabelMapFile
-from lib.datasets.labels import Label
-from lib.files.images import lay_over, read_stored
-from lib.files.places import NUMBER
+from lib.datasets.labels import split_annotations
+from lib.files.images import read_image_shape
+from lib.postprocessing.connectivity import label_of_regions
 from lib.runtime.defaults import VOID
 
 logger = logging.getLogger(__name__)
 
-Key = int | str  # identifies a class: a value in a label map, a color such as "#ff0000", or a name
-BACKGROUND, OBJECT = 0, "object"
 
-_MAX_CLASSES = 64  # An image with more values shows instances.
-_MAX_SCATTERED = 0.2  # fraction of the instances that may consist of several parts, as after an occlusion
-_MIN_VARIANCE = 5**2  # of the mean colors of objects that differ in appearance, in squared gray levels
+class Truth(NamedTuple):
+    """The ground truth of an image."""
+
+    classes: np.ndarray  # (H, W), int32: index of the class, or `VOID`
+    objects: np.ndarray  # (H, W), int32: annotated instances, or else connected regions, from 1
+
+    def objects_of(self, class_idx: int) -> np.ndarray:
+        """Return the objects of one class, with 0 for the other classes and `VOID` for void pixels."""
+        return np.where(self.classes == class_idx, self.objects, np.minimum(self.classes, 0))
 
 
-class Classes(NamedTuple):
+@dataclass(frozen=True)
+class Classes:
     """The classes of a dataset, in the order of their values."""
 
     names: list[str]
     values: list[int]  # in a class mask
-    of_labels: list[np.ndarray]  # For each image: the class index of each label, after `renumber`.
+    with_instances: list[int]  # indices of the classes whose ground truth separates objects
+    dataset: FolderDataset
+    legends: list[list[Legend]]  # of the files of each image
 
-    def index_map(self, image: SegmentedImage, idx: int) -> np.ndarray:
-        """Return the class index of each pixel of the image `idx`, (H, W); void pixels stay `VOID`."""
-        return np.append(self.of_labels[idx], VOID)[renumber(image.annotations[0])]
+    @property
+    def foreground(self) -> list[int]:
+        """The indices of all classes but the background."""
+        return [idx for idx, value in enumerate(self.values) if value != BACKGROUND]
+
+    def read(self, idx: int) -> Truth:
+        """Read the first annotation of an image. Where its files overlap, the smaller object is on top."""
+        image = self.dataset.image_files[idx]
+        size, files = read_image_shape(image), split_annotations(self.dataset.labels[image])[0]
+        objects, areas, class_of = np.zeros(size, np.int32), np.full(size, np.inf, np.float32), [VOID]
+        for file, legend in zip(files, self.legends[idx], strict=True):
+            labels = file.read(size, image).labels
+            known = np.array(list(legend.keys), np.int64)
+            numbers = map_array(
+                np.asarray(labels, np.int64), known, np.arange(1, len(known) + 1, dtype=np.int32)
+            )
+            numbers[np.ma.getmaskarray(labels)] = 0
+            indices = np.array([VOID, *(self.names.index(_to_name(key)) for key in legend.keys.values())])
+            if not legend.are_instances:
+                components = find_components(numbers)
+                indices = indices[np.append(0, label_of_regions(components - 1, numbers))]
+                numbers = components
+            n_pixels = np.bincount(numbers.ravel(), minlength=len(indices))
+            sizes = np.where(np.isin(indices, self.foreground), n_pixels, np.inf)
+            is_top = (numbers > 0) & (sizes[numbers] <= areas)
+            objects[is_top], areas[is_top] = len(class_of) + numbers[is_top], sizes[numbers[is_top]]
+            class_of += indices.tolist()
+        return Truth(np.array(class_of, np.int32)[objects], objects)
 
 
-def find_classes(dataset: FolderDataset) -> Classes:
-    """Identify classes by their value in a label map, their color, or their name in an annotation file.
+def find_classes(
+    dataset: FolderDataset, *, class_field: str | None = None, label_maps: str | None = None
+) -> Classes:
+    """Identify classes by the name that a file states, or by the folder, value or color of a label map.
 
-    Instance masks, and objects without a name, give the classes "background" and "object".
+    `class_field` is the field of vector and VIA files that holds the class. For `label_maps`, see
+    `interpret_values`. Instance masks, and objects without a name, give the class "object".
     """
-    keys, segments = [], []
-    for file, label_files in zip(dataset.image_files, dataset.label_files, strict=True):
-        image, labels = dataset.read(file, label_files), dataset.labels[file]
-        keys.append(_read_keys(labels, image.annotations[0], file))
-        if isinstance(labels[0], LabelMapFile):
-            segments.append(_describe_segments(image, keys[-1]))
-    if _are_instances(segments):
-        logger.info("the label maps give each object its own value, so all objects form one class")
-        instances = {key for of_image in segments for key in of_image} - {BACKGROUND}
-        keys = [[OBJECT if key in instances else key for key in of_image] for of_image in keys]
+    legends: list[list[Legend]] = [[] for _ in dataset.image_files]
+    unstated = []
+    for of_image, image, label_files in zip(legends, dataset.image_files, dataset.label_files, strict=True):
+        image_rgb = dataset.read(image, label_files).image_rgb
+        for label in split_annotations(dataset.labels[image])[0]:
+            objects = label.read(image_rgb.shape[:2], image, class_field)
+            present = np.unique(np.ma.compressed(objects.labels)).tolist()
+            stated = objects.classes or ({} if objects.has_values else objects.colors)
+            keys = {number: stated.get(number, number) for number in present}
+            looks = {} if objects.classes else describe_segments(objects.labels, present, image_rgb)
+            of_image.append(
+                Legend(label.file, image, keys, objects.are_instances, dict(objects.colors), looks)
+            )
+            if not objects.classes:
+                unstated.append(of_image[-1])
 
-    found = {key for of_image in keys for key in of_image}
-    numbers, texts = (sorted(key for key in found if isinstance(key, kind)) for kind in (int, str))
-    first_free = int(max(numbers, default=0)) + 1
-    values = [*map(int, numbers), *range(first_free, first_free + len(texts))]
-    names = [*(f"class {key}" if key != BACKGROUND else "background" for key in numbers), *map(str, texts)]
-    order = [*numbers, *texts]
-    return Classes(names, values, [np.array([order.index(key) for key in each], int) for each in keys])
-
-
-def _read_keys(labels: Sequence[Label], annotation: np.ndarray, image: Path) -> list[Key]:
-    """Return the key of each label that occurs in the first annotation of an image, in ascending order."""
-    first, size = labels[0], (annotation.shape[0], annotation.shape[1])
-    present = np.unique(annotation[annotation != VOID]).tolist()
-    if all(isinstance(label, DrawnImage) for label in labels):
-        names = np.full(size, OBJECT, object)
-        for label in labels:
-            objects, categories = label.read_objects(size)  # type: ignore[union-attr]
-            np.copyto(names, np.array(categories, object)[np.ma.filled(objects, 0)], where=objects > 0)
-        pixels = ndimage.minimum_position(annotation, annotation, present)  # one pixel of each label
-        return [
-            (names[at] or OBJECT) if number else BACKGROUND
-            for number, at in zip(present, pixels, strict=True)
-        ]
-    if not isinstance(first, LabelMapFile) or (len(labels) > 1 and not NUMBER.search(first.file.stem)):
-        return [OBJECT if number else BACKGROUND for number in present]  # polygons, or a mask per object
-    # Colors, and values outside the usual range, are numbered image by image, so they are read again.
-    values = np.atleast_3d(np.ma.getdata(first.read(size, image)))
-    if _has_colors(first.file):
-        stored = np.ma.getdata(read_stored(first.file).pixels)
-        is_opaque = (stored[..., 3:] > 0).all(axis=2, keepdims=True)
-        values = lay_over(image, stored[..., :3] * is_opaque, first.file)
-    medians = [ndimage.median(plane, annotation, present) for plane in np.moveaxis(values, 2, 0)]
-    colors = np.transpose(medians).astype(int).tolist() if present else []
-    return [each[0] if len(set(each)) == 1 else "#{:02x}{:02x}{:02x}".format(*each) for each in colors]
+    unify_palettes(unstated)
+    of_files = [legend for of_image in legends for legend in of_image]
+    for legend in of_files:
+        legend.ignore(dataset.ignore_label)
+    if unstated:
+        interpret_values(unstated, label_maps)
+    values = _assign_values({key for legend in of_files for key in legend.keys.values()})
+    names = sorted(values, key=values.__getitem__)
+    counts = Counter(name.casefold() for name in names)
+    if alike := [name for name in names if counts[name.casefold()] > 1]:
+        logger.warning(
+            "the classes %s differ only in case; rename them if they are the same", ", ".join(alike)
+        )
+    separated = {_to_name(key) for legend in of_files if legend.are_instances for key in legend.foreground}
+    with_instances = [idx for idx, name in enumerate(names) if name in separated and values[name]]
+    return Classes(names, sorted(values.values()), with_instances, dataset, legends)
 
 
-def _has_colors(file: Path) -> bool:
-    """Return True if a label map stores colors, and not numbers, palette indices or a lossy mask."""
-    with suppress(UnidentifiedImageError), Image.open(file) as opened:
-        return opened.mode in ("RGB", "RGBA") and not read_stored(file).is_lossy
-    return False
+def _to_name(key: Key) -> str:
+    name = f"class {key}" if isinstance(key, int) else normalize("NFC", str(key).strip())
+    return "background" if key == BACKGROUND or name.strip("_").casefold() == "background" else name
 
 
-def _describe_segments(image: SegmentedImage, keys: Sequence[Key]) -> dict[Key, tuple[bool, np.ndarray]]:
-    """Return for each key whether its pixels are scattered over several parts, and their mean color."""
-    labels, described = renumber(image.annotations[0]), {}
-    for number, (key, box) in enumerate(zip(keys, ndimage.find_objects(labels + 1), strict=True)):
-        is_inside = labels[box] == number
-        parts = np.bincount(find_components(is_inside)[is_inside])
-        described[key] = parts.max() < 0.9 * parts.sum(), image.image_rgb[box][is_inside].mean(axis=0)
-    return described
-
-
-def _are_instances(images: Sequence[dict[Key, tuple[bool, np.ndarray]]]) -> bool:
-    """Return True if each value marks one object on a background, and says nothing about its appearance."""
-    by_key = defaultdict(list)
-    for segments in images:
-        for key in segments.keys() - {BACKGROUND}:
-            by_key[key].append(segments[key])
-    if max(map(len, images), default=0) > _MAX_CLASSES:
-        return True
-    if len(by_key) < 2 or not any(BACKGROUND in segments for segments in images):
-        return False
-    if np.mean([is_scattered for each in by_key.values() for is_scattered, _ in each]) > _MAX_SCATTERED:
-        return False
-    groups = [np.array([color for _, color in each]) for each in by_key.values()]
-    n_repeats = sum(len(colors) - 1 for colors in groups)
-    if n_repeats == 0:  # No value occurs in two images.
-        return len(groups) > 3
-    within = sum(np.square(colors - colors.mean(axis=0)).sum() for colors in groups) / n_repeats
-    overall = np.concatenate(groups).var(axis=0, ddof=1).sum()
-    return bool(within > overall / 4 or overall < _MIN_VARIANCE)
+def _assign_values(keys: set[Key]) -> dict[str, int]:
+    """Return the value of each name in a mask. Stored values are kept, and other names follow in order."""
+    values = {_to_name(key): key for key in keys if isinstance(key, int) and 0 <= key < 2**31}
+    others = {_to_name(key) for key in keys} - values.keys()
+    for name in sorted(others, key=lambda name: (len(name) if name.startswith("class ") else 0, name)):
+        values[name] = BACKGROUND if name == "background" else max(values.values(), default=0) + 1
+    return values

@@ -1,146 +1,138 @@
-"""Fit a classifier on the superpixels of annotated images, evaluate it, and apply it to image files."""
+"""Fit the forest and the rules for counting objects on the superpixels of annotated images."""
 
 import logging
-import math
-import os
+import pickle
+import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from itertools import compress
-from pathlib import Path
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
+from skimage.segmentation import find_boundaries
 from tqdm import tqdm
 
-from lib.classification.classes import Classes, find_classes
-from lib.classification.forest import (
-    Example,
-    class_ious,
-    count_classes,
-    count_confusions,
-    cross_validate,
-    describe,
-    fit_classifier,
+from lib.classification.classes import Classes, Truth
+from lib.classification.features import FeatureReader
+from lib.classification.forest import count_classes, count_confusions, fit_forest, predict_out_of_bag
+from lib.classification.objects import (
+    PROMINENCES,
+    SPECK_FRACTION,
+    CountingRule,
+    choose_prominence,
+    find_objects,
+    match_objects,
 )
-from lib.classification.outputs import measure_classes, write_class_mask, write_table
-from lib.datasets.folder import FolderDataset
-from lib.datasets.provenance import find_trained_images
-from lib.datasets.sources import Sources, read_inputs
-from lib.datasets.splits import TEST, find_splits
-from lib.files.images import ImageReader, read_image_shape
-from lib.files.weights import file_sha256
-from lib.inference.jobs import ImageJob
 from lib.postprocessing.connectivity import OUTSIDE
-from lib.runtime.errors import InputError, RunError
-from lib.runtime.memory import check_memory
-from lib.runtime.notices import RESULT, hides_progress
-from lib.runtime.signals import stop_flag
-from lib.segmenter import Segmenter
-from lib.superpixels import Superpixels
+from lib.runtime.defaults import VOID
+from lib.runtime.notices import hides_progress
 
 logger = logging.getLogger(__name__)
 
-_BYTES_PER_PIXEL = 800  # peak memory, most of it for the statistics of the learned features
+_N_TUNING_IMAGES, _TUNING_RADIUS = 16, 1024  # These limit the images and pixels that tune the splitting.
+_MIN_WON_FRACTION = 0.15  # of the pixels of a class, in superpixels that it fills most
+_MIN_SPARSE_VOID = 0.15  # fraction of an image; the void bands around complete objects cover less
+
+
+@dataclass(eq=False)
+class Example:
+    """The superpixels of an annotated image."""
+
+    features: np.ndarray  # (S, F)
+    counts: np.ndarray  # (S, n_classes): pixels of each class, without void pixels
+    areas: list[np.ndarray]  # for each class, the pixels in each annotated object
+    is_sparse: bool  # True if its labels are islands among void pixels
+    _maps: bytes  # compressed, so that a large dataset fits into memory
+    trials: dict[int, np.ndarray] | None = None  # for each class, `match_objects` at all `PROMINENCES`
+
+    def load_maps(self) -> tuple[np.ndarray, np.ndarray, Truth]:
+        """Return the label map of the superpixels, the boundary map, and the ground truth."""
+        return pickle.loads(zlib.decompress(self._maps))
+
+
+class Classifier(NamedTuple):
+    """Predicts the classes of superpixels, and turns each class into objects."""
+
+    forest: Any
+    rules: dict[int, CountingRule]  # by the index of each class but the background
 
 
 @dataclass(frozen=True)
-class Describer:
-    """Segment image files, and return their superpixels with the input of the classifier."""
+class Fitter:
+    """The settings with which all folds fit their `Classifier`."""
 
-    segmenter: Segmenter
-    spixel_size: float
-    reader: ImageReader
+    classes: Classes
+    is_sparse: bool  # Strokes and sample polygons tell nothing about objects.
+    min_object_area: float | None = None
 
-    def __call__(self, file: Path, extra: Any = None) -> tuple[Superpixels, np.ndarray]:
-        check_memory(_BYTES_PER_PIXEL * math.prod(read_image_shape(file)), f"classifying {file}", "split it")
-        with stop_flag.raises_at_once():
-            inputs = read_inputs(Sources(file, self.reader, extra=extra))
-            image, picture = inputs.image, replace(self.segmenter.prepare(inputs), mask=inputs.valid)
-            has_network = self.segmenter.model.n_learned_features > 0
-            regions = self.segmenter(picture, spixel_size=self.spixel_size, with_features=has_network)
-            # Each image has its own scaling, but absolute intensities often define a class.
-            channels = [picture.rgb, np.broadcast_to(image.colors, picture.rgb.shape)]
-            return regions, describe(
-                regions, channels if picture.extra is None else [*channels, picture.extra]
+    def __call__(self, examples: Sequence[Example]) -> Classifier:
+        """Fit a classifier. The first call stores `Example.trials`, which calls for subsets reuse."""
+        features = np.concatenate([each.features for each in examples])
+        counts = np.concatenate([each.counts for each in examples])
+        separated = [] if self.is_sparse else self.classes.with_instances
+        needs_trials = bool(separated) and not any(each.trials for each in examples)
+        forest, rules = fit_forest(features, counts, out_of_bag=needs_trials), {}
+        for idx in self.classes.foreground:
+            areas = np.concatenate([each.areas[idx] for each in examples])
+            min_area = 0 if self.is_sparse or not areas.size else SPECK_FRACTION * float(np.median(areas))
+            rules[idx] = CountingRule(
+                min_area=min_area if self.min_object_area is None else self.min_object_area
             )
+        if needs_trials:
+            ends = np.cumsum([len(each.counts) for each in examples])
+            predictions = np.split(predict_out_of_bag(forest, features, counts), ends)
+            annotated = [idx for idx, each in enumerate(examples) if each.counts[:, separated].any()]
+            for idx in annotated[:: len(annotated) // _N_TUNING_IMAGES + 1]:
+                examples[idx].trials = {
+                    each: _try_splits(examples[idx], predictions[idx], each, rules[each])
+                    for each in separated
+                }
+        for idx in separated:
+            if trials := [each.trials[idx] for each in examples if each.trials]:
+                rules[idx] = rules[idx]._replace(prominence=choose_prominence(np.sum(trials, axis=0)))
+        return Classifier(forest, rules)
 
 
-def fit_and_evaluate(
-    describer: Any, dataset: FolderDataset, checkpoint: Path | str
-) -> tuple[Any, Classes, dict[str, float]]:
-    """Fit a classifier on all images outside the test split; return it, its classes, and the IoU of each.
-
-    The IoU covers only images that trained neither the classifier nor the `checkpoint`. These are the test
-    split, or else folds of the other images. The frames of a video, and copies of an image, stay together.
-    """
-    classes = find_classes(dataset)
-    if len(classes.names) < 2:
-        raise InputError(f"{dataset.root}: the ground truth needs two classes or more", parameter="data_root")
-    examples = _read_examples(describer, dataset, classes)
-    is_test = np.array(find_splits(dataset)) == TEST
-    is_fitted = ~is_test | is_test.all()
-    fitted = list(compress(examples, is_fitted))
-    classifier = fit_classifier(fitted)
-    logger.info("fitted on %d images, with the classes %s", len(fitted), ", ".join(classes.names))
-
-    sources = dataset.groups if dataset.has_videos else map(file_sha256, dataset.image_files)
-    _, scenes = np.unique([str(source) for source in sources], return_inverse=True)
-    is_unseen = ~np.isin(scenes, scenes[find_trained_images(checkpoint, dataset)])
-    is_scored = is_unseen & ~np.isin(scenes, scenes[is_fitted])
-    if is_scored.any():
-        kind, confusions = "test", count_confusions(classifier, list(compress(examples, is_scored)))
-    elif is_unseen.any() and len(set(scenes[is_fitted])) > 1:
-        is_scored = is_unseen & is_fitted
-        kind, confusions = "cross-validated", cross_validate(fitted, scenes[is_fitted], scenes[is_scored])
-    else:
-        logger.log(RESULT, "no IoU, because no annotated image can be held out; annotate more images")
-        return classifier, classes, {}
-    ious = dict(zip(classes.names, class_ious(confusions).tolist(), strict=True))
-    scores = ", ".join(f"{name} {iou:.3f}" for name, iou in ious.items() if not math.isnan(iou))
-    text = "IoU on %d %s images that trained neither the classifier nor the model: %s"
-    logger.log(RESULT, text, is_scored.sum(), kind, scores)
-    return classifier, classes, ious
-
-
-def _read_examples(describer: Any, dataset: FolderDataset, classes: Classes) -> list[Example]:
-    examples = []
-    for idx, file in enumerate(
-        tqdm(dataset.image_files, "annotated", unit="image", disable=hides_progress())
-    ):
-        regions, features = describer(file, dataset.extras[idx] if dataset.extras else None)
-        truth = classes.index_map(dataset.read(file, dataset.label_files[idx]), idx)
-        examples.append(Example(features, count_classes(regions, truth, len(classes.names))))
+def read_examples(reader: FeatureReader, classes: Classes) -> list[Example]:
+    """Segment and describe the annotated images."""
+    dataset, n_classes, examples = classes.dataset, len(classes.names), []
+    for idx in tqdm(range(len(dataset)), "annotated", unit="image", disable=hides_progress()):
+        image = reader(dataset.image_files[idx], dataset.extras[idx] if dataset.extras else None)
+        labels, truth = image.regions.labels, classes.read(idx)
+        is_unlabeled = (truth.classes == VOID) & (labels != OUTSIDE)
+        truth.classes[labels == OUTSIDE] = VOID
+        outlines = find_boundaries(truth.classes) & np.isin(truth.classes, classes.foreground)
+        ends_in_void = 2 * np.sum(outlines & find_boundaries(is_unlabeled)) > outlines.sum()
+        is_sparse = ends_in_void and is_unlabeled.sum() > _MIN_SPARSE_VOID * image.regions.sizes.sum()
+        sizes = (np.bincount(truth.objects[truth.classes == each]) for each in range(n_classes))
+        maps = pickle.dumps((labels, image.boundaries, truth))
+        counts, areas = count_classes(labels, truth.classes, n_classes), [each[each > 0] for each in sizes]
+        examples.append(Example(image.features, counts, areas, bool(is_sparse), zlib.compress(maps, 1)))
     return examples
 
 
-def classify_images(
-    describer: Describer, classifier: Any, classes: Classes, jobs: Sequence[ImageJob], table: Path
-) -> None:
-    """Write the mask and the overlay of each image, and the table. An unreadable image is skipped."""
-    root, rows, n_failed = os.path.commonpath([job.image.absolute().parent for job in jobs]), [], 0
-    for job in tqdm(jobs, "classifying", unit="image", disable=hides_progress()):
-        try:
-            regions, features = describer(job.image, job.extra)
-            indices = np.append(classifier.predict(features), OUTSIDE)[regions.labels]
-            rows += measure_classes(
-                indices, classes, job.image, Path(os.path.relpath(job.image, root)).as_posix()
+def report_classes(classes: Classes, examples: Sequence[Example]) -> None:
+    """Log the pixels and objects of each class, and warn of those that the superpixels cannot represent."""
+    confusions = np.sum(
+        [count_confusions(each.counts.argmax(axis=1), each.counts) for each in examples], axis=0
+    )
+    for idx, name in enumerate(classes.names):
+        n_pixels, n_objects = confusions[:, idx].sum(), sum(len(each.areas[idx]) for each in examples)
+        noun = "objects" if idx in classes.foreground else "regions"
+        logger.info("%s: %d pixels in %d %s are annotated", name, n_pixels, n_objects, noun)
+        if confusions[idx, idx] <= _MIN_WON_FRACTION * n_pixels:
+            text = (
+                "the class %s wins almost no superpixel in its annotated images; lower `spixel_size`, or "
+                "give `ignore_label` 0 if the pixels around it are unlabeled"
             )
-        except InputError as error:
-            logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
-            n_failed += 1
-            continue
-        assert job.files.labels is not None
-        job.overlay.parent.mkdir(parents=True, exist_ok=True)
-        job.files.labels.parent.mkdir(parents=True, exist_ok=True)
-        write_class_mask(indices, classes, regions.image_rgb, job.image, job.overlay, job.files.labels)
-    if rows:
-        write_table(rows, table)
-        logger.log(
-            RESULT,
-            "%d images classified; masks, overlays and %s are in %s",
-            len(jobs) - n_failed,
-            table.name,
-            table.parent,
-        )
-    if n_failed:
-        raise RunError(f"{n_failed} of the images failed")
+            logger.warning(text, name)
+
+
+def _try_splits(example: Example, predicted: np.ndarray, idx: int, rule: CountingRule) -> np.ndarray:
+    """Return `match_objects` for one class and all `PROMINENCES`, around its median annotated pixel."""
+    labels, boundaries, truth = example.load_maps()
+    pixels = np.flatnonzero(truth.classes == idx)
+    center = np.unravel_index(pixels[len(pixels) // 2] if pixels.size else 0, labels.shape)
+    part = tuple(slice(max(0, each - _TUNING_RADIUS), each + _TUNING_RADIUS) for each in center)
+    mask, annotated = np.append(predicted == idx, False)[labels[part]], truth.objects_of(idx)[part]
+    found = (find_objects(mask, boundaries[part], rule._replace(prominence=each))[0] for each in PROMINENCES)
+    return np.array([match_objects(objects, annotated) for objects in found])

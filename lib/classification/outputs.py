@@ -1,75 +1,162 @@
-"""Write class masks with their overlays, and a table that measures each class in each image."""
+"""Apply a classifier to image files, and write their masks, objects, overlays and tables."""
 
-import csv
-import re
+import logging
+import os
 from collections.abc import Sequence
+from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import numpy as np
-from PIL import Image
-from scipy import ndimage
+from tqdm import tqdm
 
-from lib.classification.classes import BACKGROUND, Classes
-from lib.files.atomic import atomic_path
-from lib.files.gdal import is_geotiff, read_georeference
-from lib.files.geotiff import to_label_geotiff
-from lib.files.images import read_place
-from lib.files.marks import mark_of, written_by
-from lib.files.values import read_values
-from lib.outputs.drawing import draw_label_colors
-from lib.outputs.writing import write_picture
+from lib.classification.classes import Classes
+from lib.classification.features import DescribedImage, FeatureReader
+from lib.classification.fitting import Classifier
+from lib.classification.label_values import BACKGROUND
+from lib.classification.objects import NO_SPLIT, CountingRule, find_objects
+from lib.classification.tables import Table, average, write_table
+from lib.files.areas import read_pixel_areas
+from lib.files.atomic import atomic_path, check_distinct, real_path
+from lib.files.gdal import is_geotiff
+from lib.inference.jobs import ImageJob
+from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend, label_colors
+from lib.outputs.writing import MAX_PNG_LABEL, write_labels, write_outlines, write_picture
 from lib.postprocessing.connectivity import OUTSIDE
+from lib.runtime.errors import InputError, RunError
+from lib.runtime.notices import RESULT, hides_progress
+from lib.superpixels import Superpixels
 
-# A spreadsheet takes these names for a formula, a number, a date or a truth value.
-_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
-_NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
+logger = logging.getLogger(__name__)
 
 
-def write_class_mask(
-    indices: np.ndarray, classes: Classes, image_rgb: np.ndarray, image: Path, overlay: Path, mask: Path
+class Prediction(NamedTuple):
+    """The classes and the objects of an image."""
+
+    indices: np.ndarray  # (H, W), int32: index of the class, or `OUTSIDE` at invalid pixels
+    objects: np.ndarray  # (H, W), int32: objects from 0, class by class, or `OUTSIDE`
+    object_classes: list[str]
+    n_objects: list[int]  # of each class; for the background, its connected regions
+    n_specks: list[int]
+
+
+def check_outputs(jobs: Sequence[ImageJob], out_dir: Path, label_files: Sequence[Path]) -> None:
+    """Raise an InputError if an output could replace the ground truth. A GeoPackage only gets a new layer."""
+    outputs = [path for job in jobs for path in job.files.paths if path.suffix.lower() != ".gpkg"]
+    for job, folder, suffix in product(jobs, ("masks", "objects"), (".png", ".tif")):
+        outputs.append(out_dir / folder / job.overlay.relative_to(out_dir / "overlays").with_suffix(suffix))
+    distinct = set(map(real_path, outputs))
+    check_distinct(product(label_files, ["the ground truth"]), product(distinct, ["an output"]))
+
+
+def classify_images(
+    reader: FeatureReader,
+    classifier: Classifier,
+    classes: Classes,
+    jobs: Sequence[ImageJob],
+    out_dir: Path,
+    model_name: str,
 ) -> None:
-    """Write a map (H, W) of class indices as an overlay and as a mask, whose extension is chosen here.
-
-    The mask is a PNG file, or a TIFF file if it needs a georeference, nodata or more than 16 bits.
-    """
-    values = np.append(classes.values, OUTSIDE)[indices]
-    is_tiff = is_geotiff(image) or not 0 <= values.min() <= values.max() < 2**16
-    tinted = np.where(values == BACKGROUND, OUTSIDE, indices)
-    with atomic_path(overlay) as to_overlay:
-        write_picture(draw_label_colors(image_rgb, tinted, np.arange(len(classes.values))), to_overlay)
-        with atomic_path(mask.with_suffix(".tif" if is_tiff else ".png")) as to:
-            if is_tiff:
-                to.write_bytes(to_label_geotiff(values, read_place(image)))
-            else:
-                pixels = values.astype(np.min_scalar_type(max(classes.values)))
-                Image.fromarray(pixels).save(to, exif=written_by(mark_of(values)))
-
-
-def measure_classes(indices: np.ndarray, classes: Classes, image: Path, name: str) -> list[dict[str, Any]]:
-    """Return a row for each class: its area, its 4-connected objects, and its mean in each stored band."""
-    stored, pixel_area = np.ma.masked_invalid(read_values(image)), read_georeference(image).pixel_area
-    rows = []
-    for idx, (class_name, value) in enumerate(zip(classes.names, classes.values, strict=True)):
-        is_inside = indices == idx
-        n_pixels = int(is_inside.sum())
-        row = {"image": _as_text(name), "class": _as_text(class_name), "value": value, "n_pixels": n_pixels}
-        row |= {"area": n_pixels * pixel_area, "n_objects": ndimage.label(is_inside)[1]}
-        means = stored[is_inside].mean(axis=0, dtype=np.float64).tolist() if n_pixels else []
-        rows.append(row | {f"mean_{band}": mean for band, mean in enumerate(means, start=1)})
-    return rows
+    """Write the files of each image, and both tables. An unreadable image is skipped."""
+    root = os.path.commonpath([job.image.absolute().parent for job in jobs])
+    of_classes, of_objects, n_specks = {}, {}, np.zeros(len(classes.names), int)
+    for job in tqdm(jobs, "classifying", unit="image", disable=hides_progress()):
+        try:
+            image = reader(job.image, job.extra)
+            prediction = _predict(classifier, classes, image)
+            name = Path(os.path.relpath(job.image, root)).as_posix()
+            _write_files(prediction, classes, image, job, out_dir, model_name)
+            of_classes[name], of_objects[name] = _measure(prediction, classes, image, job.image)
+            n_specks += prediction.n_specks
+            del image, prediction  # The next image needs their memory.
+        except InputError as error:
+            logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+    for idx, rule in classifier.rules.items():
+        effect = "count as one" if rule.prominence == NO_SPLIT else "are separated"
+        text = "%s: touching objects %s; %d specks below %.1f pixels are not counted, see `min_object_area`"
+        logger.info(text, classes.names[idx], effect, n_specks[idx], rule.min_area)
+    if of_classes:
+        write_table(of_classes, out_dir / "classes.csv")
+        write_table(of_objects, out_dir / "objects.csv")
+        n_objects = sum(len(table["label"]) for table in of_objects.values())
+        logger.info("%d objects are listed in %s", n_objects, out_dir / "objects.csv")
+        text = "%d images classified; masks, overlays and classes.csv are in %s"
+        logger.log(RESULT, text, len(of_classes), out_dir)
+    if len(of_classes) < len(jobs):
+        raise RunError(f"{len(jobs) - len(of_classes)} of the images failed")
 
 
-def write_table(rows: Sequence[dict[str, Any]], path: Path) -> None:
-    """Write rows as CSV, with the byte order mark that Excel needs to read UTF-8."""
-    with (
-        atomic_path(path) as to,
-        to.open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file,
-    ):
-        writer = csv.DictWriter(file, list(dict.fromkeys(name for row in rows for name in row)))
-        writer.writeheader()
-        writer.writerows(rows)
+def _predict(classifier: Classifier, classes: Classes, image: DescribedImage) -> Prediction:
+    predicted = classifier.forest.predict(image.features)
+    indices = np.append(predicted, OUTSIDE).astype(np.int32)[image.regions.labels]
+    result = Prediction(indices, np.full_like(indices, OUTSIDE), [], [], [])
+    for idx, name in enumerate(classes.names):
+        rule = classifier.rules.get(idx, CountingRule())
+        objects, n_specks = find_objects(indices == idx, image.boundaries, rule)
+        result.n_objects.append(int(objects.max()))
+        result.n_specks.append(n_specks)
+        if idx in classes.foreground:
+            np.copyto(result.objects, objects + (len(result.object_classes) - 1), where=objects > 0)
+            result.object_classes.extend(result.n_objects[-1] * [name])
+    return result
 
 
-def _as_text(name: str) -> str:
-    return f"'{name}" if _NOT_TEXT.fullmatch(name) else name
+def _measure(
+    prediction: Prediction, classes: Classes, image: DescribedImage, file: Path
+) -> tuple[Table, Table]:
+    """Return the rows of classes.csv and of objects.csv."""
+    indices, objects, names, *_ = prediction
+    areas = read_pixel_areas(file, indices.shape)
+    bands = {f"mean_{band}": each for band, each in image.bands.items()}
+    rows, cols = np.broadcast_arrays(*np.indices(indices.shape, sparse=True))
+    of_classes = {
+        "class": classes.names,
+        "value": classes.values,
+        **areas.measure(indices, len(classes.names)),
+        "n_objects": prediction.n_objects,
+        **average(indices, len(classes.names), bands),
+    }
+    of_objects = {
+        "label": range(1, len(names) + 1),
+        "class": names,
+        **areas.measure(objects, len(names)),
+        **average(objects, len(names), {"centroid_x": cols, "centroid_y": rows, **bands}),
+    }
+    return of_classes, of_objects
+
+
+def _write_files(
+    prediction: Prediction,
+    classes: Classes,
+    image: DescribedImage,
+    job: ImageJob,
+    out_dir: Path,
+    model_name: str,
+) -> None:
+    """Write all files of an image, or none. A map is a PNG file unless it needs the features of TIFF."""
+    indices, objects, names, *_ = prediction
+    numbers, image_rgb = np.arange(len(classes.names)), image.regions.image_rgb
+    colors = np.rint(label_colors(numbers)).astype(int).tolist()
+    palette = dict(zip(classes.values, colors, strict=True)) | {BACKGROUND: [0, 0, 0]}
+    tinted = np.where(np.isin(indices, classes.foreground), indices, OUTSIDE)
+    overlay = draw_label_colors(image_rgb, tinted, numbers)
+    overlay = draw_boundaries(overlay, objects, color=(255, 255, 255), width=1)
+    overlay = draw_legend(overlay, {classes.names[idx]: colors[idx] for idx in classes.foreground})
+    is_tiff = image.has_nodata or is_geotiff(job.image) or max(classes.values) > MAX_PNG_LABEL
+    mask = np.array([*classes.values, OUTSIDE if is_tiff else BACKGROUND], np.int32)[indices]
+    name = job.overlay.relative_to(out_dir / "overlays")
+    with ExitStack() as stack:
+
+        def open_file(path: Path, *, as_tiff: bool = False) -> Path:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            return stack.enter_context(atomic_path(path.with_suffix(".tif") if as_tiff else path))
+
+        write_picture(overlay, open_file(job.overlay))
+        to = open_file(out_dir / "masks" / name, as_tiff=is_tiff)
+        write_labels(mask, job.image, model_name, to, palette)
+        to = open_file(out_dir / "objects" / name, as_tiff=is_tiff or len(names) > MAX_PNG_LABEL)
+        write_labels(objects + 1, job.image, model_name, to)
+        if outlines := job.files.outlines:
+            regions = Superpixels(objects, image_rgb, len(names))
+            write_outlines(regions, job.image, 0, outlines, open_file(outlines), names)

@@ -34,6 +34,9 @@ _N_BLOCKS = 3
 # Neighbouring video frames differ by at most this fraction of the difference between distant images. It is
 # 0.1 to 0.4 for DAVIS, and 0.6 to 1.1 for BSDS500, NYUv2 and OSD.
 _MAX_FRAME_DIFFERENCE = 0.5
+# The edges of two frames of a still scene differ by less than the first number, of at most 2. Fundus
+# images of different eyes have 0.35 to 0.5, so up to the second number, the annotations must agree too.
+_STILL_EDGES, _SIMILAR_EDGES, _MAX_MOVED = 0.2, 0.7, 0.25
 
 
 class SegmentedImage(NamedTuple):
@@ -68,7 +71,7 @@ class FileDataset(Dataset[SegmentedImage]):
 
     @property
     def groups(self) -> Sequence[Any]:
-        """The independent sample to which each image belongs: its numbered sequence, or its own index."""
+        """The sample of each image in a significance test: its numbered sequence, or its own index."""
         sequences = self.sequence_keys
         return sequences if len(set(sequences)) >= _MIN_HELD_OUT or self.has_videos else range(len(self))
 
@@ -84,14 +87,15 @@ class FileDataset(Dataset[SegmentedImage]):
             for order_idx, ((position, idx), (next_position, next_idx)) in enumerate(pairwise(positions))
             if position[0] == next_position[0]
         ]
-        near = far = 0.0
+        near, far, are_still = 0.0, 0.0, []
         for triple in triples[:: len(triples) // 10 + 1]:
-            images = (self.read(self.image_files[idx], self.label_files[idx]).image_rgb for idx in triple)
+            images = [self.read(self.image_files[idx], self.label_files[idx]) for idx in triple]
             image, neighbor, distant = (
-                np.asarray(Image.fromarray(rgb).resize((8, 8)), np.float32) for rgb in images
+                np.asarray(Image.fromarray(each.image_rgb).resize((8, 8)), np.float32) for each in images
             )
             near, far = near + np.abs(image - neighbor).sum(), far + np.abs(image - distant).sum()
-        return bool(triples) and near <= _MAX_FRAME_DIFFERENCE * far
+            are_still.append(_is_still(*images[:2]))
+        return bool(triples) and bool(near <= _MAX_FRAME_DIFFERENCE * far or np.mean(are_still) > 0.5)
 
     @property
     def image_names(self) -> list[str]:
@@ -209,6 +213,17 @@ def _find_blocks(image_files: Sequence[Path], every: int | Literal["auto"]) -> l
             if is_due and block[0] - 1 not in held_out:
                 held_out += block[: n_wanted - len(held_out)].tolist()
     return sorted(order[position] for position in held_out)
+
+
+def _is_still(*frames: SegmentedImage) -> bool:
+    """Return True if two images show one scene, in which almost nothing has moved."""
+    first, second = (each.annotations[0] > 0 for each in frames)
+    if first.shape != second.shape:
+        return False
+    small = (np.asarray(Image.fromarray(each.image_rgb).convert("F").resize((24, 24))) for each in frames)
+    edges, next_edges = (np.divide(slopes, np.abs(slopes).sum() + 1e-6) for slopes in map(np.gradient, small))
+    is_annotated_alike = np.sum(first != second) <= _MAX_MOVED * np.sum(first | second)
+    return bool(np.abs(edges - next_edges).sum() < (_SIMILAR_EDGES if is_annotated_alike else _STILL_EDGES))
 
 
 def _split_frame_number(file: Path) -> tuple[tuple[Path, str, str], int]:

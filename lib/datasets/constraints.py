@@ -11,6 +11,7 @@ import numpy as np
 from lib.datasets.davis import is_void
 from lib.datasets.label_maps import LabelMapFile
 from lib.datasets.labels import Label, Labelled, find_labels, join_objects, read_labels
+from lib.datasets.vector_files import VectorFile
 from lib.files.images import is_image, lay_over, read_brightness, read_mask
 from lib.files.listing import list_visible
 from lib.files.numbering import in_order, numbers_of
@@ -98,7 +99,9 @@ def read_inside(labels: Sequence[Label], size: tuple[int, int], image: Path) -> 
     inside = np.zeros(size, bool)
     for label in labels:
         is_map = isinstance(label, LabelMapFile)
-        mask = read_mask(label.file, image=image) if is_map else label.read(size, image) > 0
+        mask = read_mask(label.file, image=image) if is_map else label.read(size, image).labels > 0
+        if isinstance(label, VectorFile) and np.ma.isMaskedArray(mask):  # QuPath's frames are the area.
+            mask = ~np.ma.getmaskarray(mask)
         if mask.shape != size:
             text = f"{label.file} is {size_text(mask.shape)}, but the image is {size_text(size)}"
             raise InputError(text, parameter="mask")
@@ -118,7 +121,9 @@ def read_focus(
     brightest = None
     for label in labels:
         values = (
-            _read_map(label.file, image) if isinstance(label, LabelMapFile) else label.read(size, image) > 0
+            _read_map(label.file, image)
+            if isinstance(label, LabelMapFile)
+            else label.read(size, image).labels > 0
         )
         if values.shape != size:
             text = f"is {size_text(values.shape)}, but the image is {size_text(size)}"

@@ -243,7 +243,7 @@ def _has_objects(labels: Sequence[Label], image: Path) -> bool:
     One georeferenced vector file is assigned to all images, although it may cover only some of them.
     """
     return any(
-        not isinstance(label, VectorFile) or label.read(read_image_shape(image), image).any()
+        not isinstance(label, VectorFile) or label.read(read_image_shape(image), image).labels.any()
         for label in labels
     )
 

@@ -1,9 +1,10 @@
-"""Check the ground truth of a training run before its first step, and measure the size of its objects."""
+"""Check the ground truth before training or classifying, and measure the size of its objects."""
 
 import logging
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from functools import reduce
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ from skimage.measure import label
 from skimage.segmentation import find_boundaries
 
 from lib.datasets.base import FileDataset, SegmentedImage
+from lib.preprocessing.resampling import fill_holes
 from lib.runtime.defaults import VOID
 
 logger = logging.getLogger(__name__)
@@ -29,6 +31,9 @@ _MAX_SCRIBBLE_AREA, _MAX_SCRIBBLE_WIDTH = 0.2, 0.06
 # The image gradient on the outlines of real objects is at least this many times the gradient nearby.
 _MIN_EDGE_RATIO = 1.1
 _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin objects also look like scribbles
+# A wide shape is a sample of its surroundings if its outline avoids edges, or if its colors differ from those
+# around it by less than this many standard deviations. Coarse masks of roads have 0.24 to 0.57.
+_AVOIDING_RATIO, _MAX_SAMPLE_CONTRAST = 0.85, 0.2
 
 
 class _Survey(NamedTuple):
@@ -45,35 +50,30 @@ def has_objects(dataset: FileDataset) -> bool:
     return any(_has_two_labels(labels) for image in images for labels in image.annotations)
 
 
-def survey_objects(datasets: Mapping[str, FileDataset]) -> float:
-    """Warn of doubtful ground truth in a sample of each dataset, and return a suitable superpixel area.
+def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
+    """Warn of doubtful ground truth in a sample of each dataset.
 
-    The result is the largest mean area, in pixels, at which the objects of a typical image are resolved.
+    Returns the largest mean area of superpixels, in pixels, at which the objects of a typical image are
+    resolved, and whether unlabeled pixels seem to count as a class.
     """
     with_objects: list[_Survey] = []
     for name, dataset in datasets.items():
         indices = range(0, len(dataset), math.ceil(len(dataset) / _N_SURVEYED))
-        images = (dataset.read(dataset.image_files[idx], dataset.label_files[idx]) for idx in indices)
-        surveys = [_survey(image) for image in images]
+        surveys = [_survey(dataset[idx]) for idx in indices]
         with_objects += [each for each in surveys if each.spixel_area < math.inf]
         if empty := [each.name for each in surveys if each.spixel_area == math.inf]:
             text = "%d of %d checked images in %s have no object, such as %s"
             logger.warning(text, len(empty), len(surveys), name, empty[0])
-    _warn_of_scribbles(with_objects)
-    return statistics.median([each.spixel_area for each in with_objects] or [math.inf])
-
-
-def _warn_of_scribbles(surveys: Sequence[_Survey]) -> None:
-    scribbled = [each for each in surveys if each.unlabeled is not None]
-    if len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(surveys):
+    scribbled = [each for each in with_objects if each.unlabeled is not None]
+    is_sparse = len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(with_objects)
+    if is_sparse:
         name, _, unlabeled = scribbled[0]
-        logger.warning(
-            "the ground truth of %s and other images looks like scribbles, but training needs every object "
-            "labeled up to its boundary; if the label %d means unlabeled, give `ignore_label` %d",
-            name,
-            unlabeled,
-            unlabeled,
+        text = (
+            "the ground truth of %s looks like scribbles or sample polygons, which do not reach the "
+            "boundaries of the objects; if the label %d means unlabeled, give `ignore_label` %d"
         )
+        logger.warning(text, name, unlabeled, unlabeled)
+    return statistics.median([each.spixel_area for each in with_objects] or [math.inf]), is_sparse
 
 
 def _has_two_labels(labels: np.ndarray) -> bool:
@@ -87,7 +87,8 @@ def _survey(image: SegmentedImage) -> _Survey:
     values, counts = np.unique(labels[labels != VOID], return_counts=True)
     background = int(values[counts.argmax()])
     is_object = (labels != background) & (labels != VOID)
-    is_scribbled = _are_scribbles(is_object, image)
+    channels = [image.image_rgb] if image.extra is None else [image.image_rgb, fill_holes(image.extra)]
+    is_scribbled = all(_are_samples(is_object, labels == background, each) for each in channels)
     return _Survey(image.name, _resolving_area(labels, is_object), background if is_scribbled else None)
 
 
@@ -102,17 +103,25 @@ def _resolving_area(labels: np.ndarray, is_object: np.ndarray) -> float:
     return float(min(labels.size / (_SPIXELS_PER_OBJECT * len(areas)), _MAX_RELATIVE_AREA * typical_area))
 
 
-def _are_scribbles(is_object: np.ndarray, image: SegmentedImage) -> bool:
-    """Return True if the objects are sparse and thin, and their outlines ignore the edges of the image.
+def _are_samples(is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> bool:
+    """Return True for strokes or polygons whose outlines ignore the edges of channels (H, W, C).
 
     Vessels, roads and small cells are sparse and thin too, but their outlines lie on edges.
     """
+    is_outline = find_boundaries(is_object) & find_boundaries(is_background)
+    is_around = maximum_filter(is_outline, 15)
+    is_near = is_around & ~maximum_filter(is_outline, 5)  # 3 to 7 pixels away
+    if not is_near.any():
+        return False
+    planes = np.moveaxis(channels, 2, 0)
+    gradient = reduce(np.add, (gaussian_gradient_magnitude(each.astype(np.float32), 1) for each in planes))
+    on_outline, nearby = gradient[is_outline].mean(), gradient[is_near].mean()
+    if on_outline > _MIN_EDGE_RATIO * nearby:
+        return False
     max_width = math.ceil(_MAX_SCRIBBLE_WIDTH * min(is_object.shape))
     is_wide = maximum_filter(minimum_filter(is_object, max_width + 1), max_width + 1)
-    if is_object.mean() > _MAX_SCRIBBLE_AREA or 2 * is_wide.sum() > is_object.sum():
-        return False
-    is_outline = find_boundaries(is_object)
-    is_near = maximum_filter(is_outline, 15) & ~maximum_filter(is_outline, 5)  # 3 to 7 pixels away
-    colors = np.moveaxis(image.image_rgb, 2, 0).astype(np.float32)
-    gradient = np.sum([gaussian_gradient_magnitude(channel, 1) for channel in colors], axis=0)
-    return bool(is_near.any() and gradient[is_outline].mean() <= _MIN_EDGE_RATIO * gradient[is_near].mean())
+    if is_object.mean() <= _MAX_SCRIBBLE_AREA and 2 * is_wide.sum() <= is_object.sum():
+        return True
+    inside, outside = (channels[is_around & side].mean(axis=0) for side in (is_object, is_background))
+    is_alike = np.abs(inside - outside) <= _MAX_SAMPLE_CONTRAST * channels[is_around].std(axis=0)
+    return bool(is_alike.all() or on_outline < _AVOIDING_RATIO * nearby)

@@ -7,9 +7,16 @@ from pathlib import Path
 
 import numpy as np
 from PIL import Image, UnidentifiedImageError
+from scipy import ndimage
 from scipy.ndimage import distance_transform_edt, gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
 
+from lib.datasets.class_names import (
+    NO_FIELD,
+    Objects,
+    color_key,
+    read_color_names,
+)
 from lib.files.images import lay_over, read_stored
 from lib.files.reading import StoredImage, named_errors
 from lib.files.tiff import NODATA_TAG
@@ -40,9 +47,13 @@ class LabelMapFile:
 
     kind = "label map"
 
-    def read(self, size: tuple[int, int], image: Path | None) -> np.ndarray:
+    def read(self, size: tuple[int, int], image: Path | None, class_field: str | None = NO_FIELD) -> Objects:
+        """Read the labels. Unless `class_field` is `NO_FIELD`, also find their colors and classes."""
         labels = read_label_map(self.file)
-        return labels if image is None else lay_over(image, labels, self.file)
+        objects = Objects(labels, {}) if class_field == NO_FIELD else _describe_labels(self.file, labels)
+        return (
+            objects if image is None else objects._replace(labels=lay_over(image, objects.labels, self.file))
+        )
 
 
 def read_label_map(file: Path) -> np.ndarray:
@@ -76,6 +87,44 @@ def read_label_map(file: Path) -> np.ndarray:
         labels = _colors_to_labels(np.ma.filled(stored.pixels, 0), stored, file)
         is_empty = np.ma.getmaskarray(stored.pixels).all(axis=2)
         return np.ma.MaskedArray(labels, is_empty) if is_empty.any() else labels
+
+
+def _describe_labels(file: Path, labels: np.ndarray) -> Objects:
+    """Add the colors of a label map, and the classes that an export of CVAT or PASCAL VOC has next to it."""
+    class_file = Path(*("SegmentationClass" if part == "SegmentationObject" else part for part in file.parts))
+    if class_file != file and class_file.is_file():
+        of_classes = _describe_labels(class_file, read_label_map(class_file))
+        if of_classes.labels.shape != labels.shape:
+            raise InputError(f"{class_file} has another size than {file}")
+        names = of_classes.classes or ({} if of_classes.has_values else of_classes.colors)
+        names = {value: 0 if name == "background" else name for value, name in names.items()}
+        values = _find_medians(of_classes.labels[..., None], labels)
+        return Objects(labels, {number: names.get(value, value) for number, (value,) in values.items()})
+    if file.suffix.lower() == ".npy":
+        return Objects(labels, {}, are_instances=False)
+    stored = read_stored(file)
+    if stored.is_lossy or stored.pixels.shape[2] < 3:
+        return Objects(labels, {}, are_instances=False)
+    pixels = np.ma.filled(stored.pixels, 0)
+    medians = _find_medians(pixels[..., :3] * (pixels[..., 3:] > 0).all(axis=2, keepdims=True), labels)
+    colors, has_palette = {number: color_key(color) for number, color in medians.items()}, False
+    with suppress(UnidentifiedImageError), Image.open(file) as opened:
+        has_palette = opened.mode == "P"
+    last = len(colors) - 1
+    if last > 0 and colors.get(last) == 0 and np.mean(labels == last) > 0.5:
+        has_palette = False  # An adaptive palette puts the black background last, and has arbitrary indices.
+    if len(set(colors.values())) < len(colors):  # The palette is only a placeholder.
+        colors = {}
+    names = {} if class_file != file else read_color_names(file)
+    classes = {number: names.get(color, color) for number, color in colors.items()} if names else {}
+    return Objects(labels, classes, are_instances=False, colors=colors, has_values=has_palette or not colors)
+
+
+def _find_medians(values: np.ndarray, labels: np.ndarray) -> dict[int, list[int]]:
+    """Return the median of each channel of integers (H, W, C) under each label."""
+    present = np.unique(np.ma.compressed(labels))
+    medians = [ndimage.median(plane, labels, present) for plane in np.moveaxis(values, 2, 0) if present.size]
+    return dict(zip(present.tolist(), np.transpose(medians).astype(int).tolist(), strict=True))
 
 
 def is_pickled(file: Path) -> bool:

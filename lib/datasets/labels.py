@@ -49,7 +49,9 @@ LABEL_PLACES = "label_places"  # The name of a parameter of `FolderDataset`.
 GEOJSON = ".geojson"
 PICKLED = "holds pickled Python objects, which are never loaded"
 # The outlines that this program writes start with these bytes. Other programs change them when they save.
-_OUTLINES_START = b'{"type": "FeatureCollection", "features": [{"type": "Feature", "properties": {"label": 0,'
+_OUTLINES_START = re.compile(
+    rb'{"type": "FeatureCollection", "features": \[{"type": "Feature", "properties": {"label": [01], "size"'
+)
 
 LABEL_WORD = re.compile(r"(?i)mask|label|annot|truth|segment|(?<![a-z])(gt|seg)(?![a-z])|(1st|2nd)_manual")
 
@@ -305,11 +307,13 @@ def is_unedited_output(file: Path) -> bool:
     """Return True for a visualization, label map or GeoJSON file of this program that nobody has edited."""
     if file.suffix.lower() == GEOJSON:
         with named_errors(file, VectorFile.kind), file.open("rb") as opened:
-            return opened.read(len(_OUTLINES_START)) == _OUTLINES_START
+            return bool(_OUTLINES_START.match(opened.read(len(_OUTLINES_START.pattern))))
     mark = read_mark(file)
     if mark in ("", SOFTWARE):  # Visualizations and the files of earlier versions have no checksum.
         return mark == SOFTWARE
-    return mark == mark_of(np.load(file) if file.suffix.lower() == ".npy" else read_stored(file).pixels)
+    pixels = np.load(file) if file.suffix.lower() == ".npy" else read_stored(file).pixels
+    # The mark of a class mask is that of its palette indices.
+    return mark == mark_of(pixels) or (pixels.shape[2:] == (3,) and mark == mark_of(read_label_map(file)))
 
 
 def read_labels(
@@ -324,22 +328,27 @@ def read_labels(
     one annotation, in which objects are numbered from 1, smaller objects cover larger ones, and 0 is the
     background.
     """
+    read = []
+    for parts in split_annotations(labels):
+        maps = (_read_with_void(part, size, image, ignored) for part in parts)
+        read.append(next(maps) if len(parts) == 1 else join_objects(maps, size))
+    return read
+
+
+def split_annotations(labels: Sequence[Label]) -> list[list[Label]]:
+    """Return the files of each annotation of an image; see `read_labels`."""
     annotations: dict[str, list[Label]] = defaultdict(list)
     for label in labels:
         number = NUMBER.search(label.file.stem)
         annotations[number[0] if number and isinstance(label, LabelMapFile) else ""].append(label)
-    read = []
-    for parts in annotations.values():
-        maps = (_read_with_void(part, size, image, ignored) for part in parts)
-        read.append(next(maps) if len(parts) == 1 else join_objects(maps, size))
-    return read
+    return list(annotations.values())
 
 
 def _read_with_void(
     label: Label, size: tuple[int, int], image: Path | None, ignored: int | None
 ) -> np.ndarray:
     """Read non-negative labels, (H, W) int32. Masked pixels and the label `ignored` become `VOID`."""
-    labels = label.read(size, image)
+    labels = label.read(size, image).labels
     if labels.shape != size:
         text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(size)}"
         raise InputError(f"{label.file} {text}")

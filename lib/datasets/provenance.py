@@ -19,6 +19,7 @@ from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, SHIPPED_WEIGHTS
 logger = logging.getLogger(__name__)
 
 _KEY_LENGTH = 12  # In hexadecimal digits. Two sets of a million images rarely share a key by chance.
+_SELECTED = "val "  # starts the key of a validation image, which selected the checkpoint
 
 # The splits of BSDS500 and the lists of DAVIS videos on which each pretrained model was trained.
 _PRETRAINED_ON: dict[str, tuple[list[str], list[str]]] = {
@@ -40,12 +41,14 @@ def inherit_training_data(sources: Iterable[Path | str | None]) -> list[str]:
     return sorted({key for file in files for key in _training_keys(file)})
 
 
-def describe_training_data(train_set: Any, inherited: Iterable[str]) -> dict[str, Any]:
+def describe_training_data(train_set: Any, inherited: Iterable[str], val_set: Any = None) -> dict[str, Any]:
     """Return the entries in which a checkpoint records its training data. Only files can be recorded.
 
     A resumed run needs "ignores_splits", an attribute of `train_set`, to find the same images.
     """
     own = _image_keys(train_set) if isinstance(train_set, FileDataset) else []
+    if isinstance(val_set, FileDataset):
+        own.append({_SELECTED + _file_key(file) for file in val_set.image_files})
     keys = sorted(set(inherited).union(*own))
     return {"training_data": keys, "ignores_splits": getattr(train_set, "ignores_splits", False)}
 
@@ -62,6 +65,12 @@ def find_trained_images(checkpoint: Path | str, dataset: FileDataset) -> list[bo
     return [not trained.isdisjoint(keys) for keys in _image_keys(dataset)]
 
 
+def find_selecting_images(checkpoint: Path | str, dataset: FileDataset) -> list[bool]:
+    """Return for each image of a dataset whether it selected a checkpoint as the best of its run."""
+    keys = _training_keys(checkpoint) if Path(checkpoint).is_file() else set()
+    return [_SELECTED + _file_key(file) in keys for file in dataset.image_files]
+
+
 def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: FileDataset, title: str) -> None:
     """Warn for each checkpoint, given by its name in the log, that was trained on images of a dataset."""
     for name, path in checkpoints.items():
@@ -69,6 +78,10 @@ def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: File
         if n_seen:
             text = "%s: %d of %d images belong to the data that %s was trained on; its scores are optimistic"
             logger.warning(text, title, n_seen, len(dataset), name)
+        if n_selecting := sum(find_selecting_images(path, dataset)):
+            logger.info(
+                "%s: %d of %d images selected %s in its validation", title, n_selecting, len(dataset), name
+            )
 
 
 def _image_keys(dataset: FileDataset) -> list[set[str]]:

@@ -6,10 +6,13 @@ A split folder may be at any depth, as in `train/images/a.jpg` or `images/train/
 import logging
 import os
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from itertools import compress
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import numpy as np
+from scipy.cluster.hierarchy import DisjointSet
 
 from lib.datasets.base import FileDataset, hold_out
 from lib.datasets.folder import FolderDataset
@@ -82,8 +85,22 @@ def select_splits(dataset: FolderDataset, **splits_by_task: Collection[str]) -> 
     return subsets
 
 
+def find_scenes(*datasets: FileDataset, with_videos: bool = True) -> np.ndarray:
+    """Number the scene of each image of some datasets. A scene is an image with its copies, or a video."""
+    files = [file for dataset in datasets for file in dataset.image_files]
+    sequences = [key for dataset in datasets for key in dataset.sequence_keys]
+    sizes, scenes = Counter(file.stat().st_size for file in files), DisjointSet(range(len(files)))
+    first_with: dict[Any, int] = {}  # a content or a video
+    for idx, (file, sequence) in enumerate(zip(files, sequences, strict=True)):
+        if sizes[file.stat().st_size] > 1:
+            scenes.merge(idx, first_with.setdefault(file_sha256(file), idx))
+        if with_videos and datasets[0].has_videos:
+            scenes.merge(idx, first_with.setdefault(sequence, idx))
+    return np.array([scenes[idx] for idx in range(len(files))])
+
+
 def separate(train_set: Any, val_set: Any, *, only_warns: bool = False) -> Split:
-    """Remove the scenes that a training set and a validation set share. A scene is an image or a video.
+    """Remove the scenes that a training set and a validation set share; see `find_scenes`.
 
     Common scenes are not trained on. If that leaves nothing to train on, they are not validated on. Two equal
     sets are divided as by `hold_out`. If the sets still share a scene, such as their only video, a warning
@@ -109,12 +126,12 @@ def _list_divisions(
     train_set: FileDataset, val_set: FileDataset
 ) -> Iterator[tuple[FileDataset, FileDataset]]:
     """Yield the ways to divide overlapping sets, the strictest first. A set may turn out to be empty."""
-    for find_shared in (_find_shared_scenes, _find_copies):
-        yield _without(train_set, find_shared(train_set, val_set)), val_set
-        yield train_set, _without(val_set, find_shared(val_set, train_set))
+    for with_videos in (True, False):
+        yield _without(train_set, _find_shared_scenes(train_set, val_set, with_videos)), val_set
+        yield train_set, _without(val_set, _find_shared_scenes(val_set, train_set, with_videos))
     remaining, held_out = hold_out(train_set, "auto")
-    for find_shared in (_find_shared_scenes, _find_copies):
-        yield _without(remaining, find_shared(remaining, held_out)), held_out
+    for with_videos in (True, False):
+        yield _without(remaining, _find_shared_scenes(remaining, held_out, with_videos)), held_out
     yield train_set, val_set
 
 
@@ -122,20 +139,10 @@ def _without(dataset: FileDataset, is_shared: Sequence[bool]) -> FileDataset:
     return dataset.subset([idx for idx in range(len(dataset)) if not is_shared[idx]])
 
 
-def _find_copies(dataset: FileDataset, other: FileDataset) -> list[bool]:
-    """Return for each image whether its file is in the `other` dataset, under any name."""
-    sizes = {file.stat().st_size for file in dataset.image_files}
-    theirs = {file_sha256(file) for file in other.image_files if file.stat().st_size in sizes}
-    return [bool(theirs) and file_sha256(file) in theirs for file in dataset.image_files]
-
-
-def _find_shared_scenes(dataset: FileDataset, other: FileDataset) -> list[bool]:
-    """Return for each image whether it, or any frame of its video, is in the `other` dataset."""
-    is_copy, videos = _find_copies(dataset, other), dataset.sequence_keys
-    shared = set(videos).intersection(other.sequence_keys).union(compress(videos, is_copy))
-    if not shared or not dataset.has_videos:
-        return is_copy
-    return [video in shared for video in videos]
+def _find_shared_scenes(dataset: FileDataset, other: FileDataset, with_videos: bool = True) -> list[bool]:
+    """Return for each image whether its scene is in the `other` dataset."""
+    scenes = find_scenes(dataset, other, with_videos=with_videos)
+    return np.isin(scenes[: len(dataset)], scenes[len(dataset) :]).tolist()
 
 
 def _first_split(path: Path) -> str:

@@ -1,6 +1,6 @@
 """Read the bands of a GeoTIFF file, and write label maps for GIS software."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -52,23 +52,29 @@ def read_each_band(path: Path) -> Iterator[tuple[int, np.ndarray]]:
 
 
 def to_label_geotiff(
-    labels: np.ndarray, georeference: Georeference = PIXELS, *, description: str = ""
+    labels: np.ndarray,
+    georeference: Georeference = PIXELS,
+    *,
+    description: str = "",
+    palette: Mapping[int, Sequence[int]] | None = None,
 ) -> bytes:
     """Return a label map (H, W) as a GeoTIFF file, compressed by deflate.
 
     Labels have the smallest type of unsigned integers that holds them and nodata, its largest number, which
-    replaces -1. `description` is stored in the tag ImageDescription. Raises `InputError` if rasterio is
-    missing.
+    replaces -1. `description` is stored in the tag ImageDescription. With a `palette` of the RGB color of
+    each possible label, nodata is the largest other number. Raises `InputError` if rasterio is missing.
     """
     rasterio = import_rasterio()
-    dtype = choose_label_type(int(labels.max()) + 1)
-    nodata = np.iinfo(dtype).max
+    dtype = choose_label_type(max(*palette, len(palette)) if palette else int(labels.max()) + 1)
+    nodata = next(value for value in range(np.iinfo(dtype).max, -1, -1) if value not in (palette or ()))
     profile = {"driver": "GTiff", "count": 1, "dtype": dtype.name, "nodata": nodata, "compress": "deflate"}
     place = {"crs": georeference.crs, "transform": rasterio.Affine(*georeference.transform)}
     height, width = labels.shape
     with rasterio.MemoryFile() as memory:
         with memory.open(**profile, **place, height=height, width=width, bigtiff="if_safer") as file:
             file.update_tags(TIFFTAG_SOFTWARE=mark_of(labels), TIFFTAG_IMAGEDESCRIPTION=description)
+            if palette and dtype.itemsize <= 2:
+                file.write_colormap(1, palette)
             file.write(np.where(labels < 0, nodata, labels.astype(dtype)), 1)
         return memory.read()
 

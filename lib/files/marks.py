@@ -14,7 +14,7 @@ from PIL import ExifTags, Image
 
 SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
 
-_REACH = 512  # bytes from either end of a file in which the mark lies, unless GDAL has written it
+_REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
 
 def mark_of(labels: np.ndarray) -> str:

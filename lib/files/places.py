@@ -51,6 +51,7 @@ CHANNEL_WORD = re.compile(
 PARTS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
 PARTS |= dict.fromkeys(("val", "valid", "validation"), "val")
 
+_OME = re.compile(r"(?i)\.ome$")  # QuPath takes this for a part of the file extension.
 NUMBER = re.compile(r"\.\d+\Z")  # of one of several annotations, at the end of the file's stem
 # Label Studio puts 8 digits before the name of an image; Roboflow puts its suffix and a number behind it.
 _ADDED_BY_TOOLS = re.compile(r"^[0-9a-f]{8}-(?=.)|_[A-Za-z]+\.rf\.\w+$")
@@ -145,6 +146,7 @@ def _short_names(photos: Collection[Path]) -> dict[str, str]:
     """
     names = {normalize("NFC", photo.stem) for photo in photos}
     found = {_KIND.sub("", name).strip("._ -"): name for name in names}
+    found |= {_OME.sub("", name): name for name in names}
     for separator in re.finditer("[ _.-]", one := min(names, default="")):
         ending = one[separator.start() :]
         if len(names) > 1 and all(name.endswith(ending) for name in names):
@@ -306,7 +308,7 @@ class _Album:
         self.by_name: dict[str | Words, list[Path]] = defaultdict(list)
         for photo in photos:
             number = re.sub(r"^(\d+)_(training|test)$", r"\1", photo.stem)  # DRIVE's labels omit the split
-            for name in dict.fromkeys(_names_of(photo.stem) + _names_of(number)):
+            for name in dict.fromkeys(_names_of(photo.stem) + _names_of(_OME.sub("", number))):
                 self.by_name[name].append(photo)
         for same in self.by_name.values():
             # A picture of the same name in another folder may show the depth.

@@ -15,7 +15,7 @@ import tifffile
 from dask import delayed
 
 from lib.datasets.sources import Sources, read_inputs
-from lib.files.gdal import GEO_TAGS, NODATA_TAG, Georeference, is_geotiff
+from lib.files.gdal import GEO_TAGS, NODATA_TAG, is_geotiff
 from lib.files.geotiff import choose_label_type, to_label_geotiff
 from lib.files.images import read_place
 from lib.files.marks import SOFTWARE
@@ -93,7 +93,9 @@ def write_tiled_polygons(result: TiledResult, project: Path | None, scheduler: S
     for tile in filter(lambda tile: tile.n_spixels, result.tiles):
         region = widen(tile.window, 1, result.shape)  # The neighbors decide where an outline has corners.
         around = overlapping(region, result.tiles)
-        tasks.append(delayed(_trace_tile)(tile, region, around, result.sources.crop(region), place))
+        tasks.append(
+            delayed(_trace_tile)(tile, region, around, result.sources.crop(region), result.file.absolute())
+        )
     write_polygons(to, scheduler.stream(tasks, "writing polygons"), place.crs, project)
 
 
@@ -123,12 +125,13 @@ def _encode_overlay(
 
 
 def _trace_tile(
-    tile: TileLabels, region: Region, around: Sequence[TileLabels], sources: Sources, place: Georeference
+    tile: TileLabels, region: Region, around: Sequence[TileLabels], sources: Sources, image: Path
 ) -> Polygons:
     labels, numbers, _ = _assemble_without_gaps(region, around)
     regions = Superpixels(labels, np.zeros((*labels.shape, 3), np.uint8), len(numbers))
     bands = read_inputs(sources, with_bands=True).bands.items()
-    shapes, fields = describe_superpixels(regions, bands, place, corner=(region[1].start, region[0].start))
+    corner = region[1].start, region[0].start
+    shapes, fields = describe_superpixels(regions, bands, read_place(image), corner=corner, image=image)
     is_own = (numbers >= tile.first) & (numbers < tile.first + tile.n_spixels)
     fields["label"] = numbers
     return Polygons(shapes[is_own], {name: values[is_own] for name, values in fields.items()})

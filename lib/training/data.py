@@ -114,7 +114,7 @@ def prepare_data(
             "validation_images": scored_set.image_names if isinstance(scored_set, FileDataset) else [],
             "is_separated": is_separated,
             "initial_training_data": inherit_training_data(sources) if resume else inherited,
-            **describe_training_data(train_set, inherited),
+            **describe_training_data(train_set, inherited, scored_set),
         },
     )
 
@@ -164,4 +164,4 @@ def _check_ground_truth(datasets: Datasets, *, is_resumed: bool) -> float:
                 raise InputError(text)
             logger.warning("%s", text)
     folders = {name: each for name, each in datasets.items() if isinstance(each, FolderDataset)}
-    return math.inf if is_resumed else survey_objects(folders)
+    return math.inf if is_resumed else survey_objects(folders)[0]

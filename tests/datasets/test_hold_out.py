@@ -29,7 +29,8 @@ class Sequences(FileDataset):
         self.image_files, self.label_files = list(self.images), [[] for _ in self.images]
 
     def read(self, image_file, label_files):
-        return SegmentedImage(image_file.stem, self.images[image_file], [])
+        image_rgb = self.images[image_file]
+        return SegmentedImage(image_file.stem, image_rgb, [image_rgb[..., 0] // 128])
 
     def sequences(self):
         return {self.sequence_of[file] for file in self.image_files}

@@ -56,7 +56,7 @@ def test_polygons_and_their_statistics(tmp_path, georeference, tolerance):
         expected = [inside.mean(), inside.std()] if inside.size else [np.nan, np.nan]
         np.testing.assert_allclose([fields["mean_3"][label], fields["std_3"][label]], expected, atol=1e-3)
     bands = [(band, values) for band in range(1000)]
-    with pytest.raises(InputError, match="statistics of at most 997 bands"):
+    with pytest.raises(InputError, match="statistics of about 1000 bands"):
         to_polygon_layer(superpixels, bands)
 
 

@@ -1,6 +1,7 @@
 """From a few annotated images to class masks and a table, on generated cells with known areas."""
 
 import csv
+import json
 import logging
 from pathlib import Path
 
@@ -9,9 +10,13 @@ import pytest
 import tifffile
 import torch
 from PIL import Image
+from scipy import ndimage
 
 import classify_superpixels
+import export_model
 import train_base_model
+from demo import make_cells
+from helpers import import_rasterio, write_geotiff
 from lib.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
@@ -96,7 +101,7 @@ def test_a_class_keeps_its_identity_although_images_lack_it(form, values, names)
 @pytest.mark.parametrize(
     ("form", "images", "names"),
     [
-        ("instances", [(1, 1, 1), (1, 1, 1)], ["background", "object"]),
+        ("instances", [(1, 1, 1, 1, 1), (1, 1, 1, 1, 1)], ["background", "object"]),
         ("instances", [(1, 2), (2, 1, 1), (1, 1, 2, 2)], ["background", "object"]),
         ("instances", [(1, 2, 1, 2, 1)], ["background", "object"]),
         ("values", [(1, 2), (2, 1), (1, 2)], ["background", "class 7", "class 14"]),
@@ -167,6 +172,128 @@ def test_images_that_trained_the_model_are_not_evaluated(caplog, n_trained, mess
     with caplog.at_level(logging.INFO):
         classify(model="adapted.pth")
     assert message in caplog.text
+
+
+def test_an_export_remembers_the_images_that_trained_and_selected_it(caplog):
+    for seed in range(3):
+        annotate(seed)
+    Image.fromarray(draw_cells(9)[0]).save("others/a.png")
+    dataset = FolderDataset(Path("annotated"))
+    record = describe_training_data(dataset.subset([0]), [], dataset.subset([1]))
+    torch.save(read_checkpoint(shipped_weights("small")) | record, "adapted.pth")
+    export_model.main(["--weights=adapted.pth", "--out=adapted.safetensors"])
+    with caplog.at_level(logging.INFO):
+        classify(model="adapted.safetensors")
+    assert "IoU on 2 cross-validated images" in caplog.text
+    assert "1 of these images selected the checkpoint" in caplog.text
+
+
+def test_a_still_time_lapse_is_one_scene():
+    image, _, classes = draw_cells(0)
+    for idx in range(6):
+        noise = np.random.default_rng(idx).integers(0, 6, image.shape, np.uint8)
+        Image.fromarray(image + noise).save(f"annotated/t{idx}.tif")
+        Image.fromarray(classes).save(f"annotated/t{idx}.png")
+    Image.fromarray(image).save("others/a.png")
+    assert classify() == {}
+
+
+def test_land_cover_from_one_geotiff_and_sample_polygons(caplog):
+    """Forest and water differ only in the near infrared."""
+    rasterio, pyogrio, shapely = import_rasterio(), *map(pytest.importorskip, ("pyogrio", "shapely"))
+    names, blocks = ["forest", "road", "water"], np.array([[0, 1, 2, 1], [1, 2, 1, 0], [0, 1, 2, 1]])
+    cover = blocks.repeat(32, axis=0).repeat(32, axis=1)
+    spectra = np.array([(400, 600, 400, 3500), (2000, 2000, 2000, 2000), (400, 600, 400, 200)])
+    bands = np.uint16(spectra[cover] + np.random.default_rng(0).normal(0, 20, (96, 128, 4)))
+    grid = rasterio.Affine(10, 0, 500_000, 0, -10, 5_000_000)
+    write_geotiff("scene.tif", bands, crs="EPSG:32632", transform=grid)
+    centers = [grid @ (32 * col + 16, 32 * row + 16) for row, col in np.ndindex(blocks.shape)]
+    polygons, field = (
+        shapely.to_wkb(shapely.buffer(shapely.points(centers), 70)),
+        np.array(names, object)[blocks.ravel()],
+    )
+    pyogrio.raw.write("samples.gpkg", polygons, [field], ["cover"], geometry_type="Polygon", crs="EPSG:32632")
+    Path("scene.tif").rename("annotated/scene.tif")
+    command = ["annotated", "--data_root=annotated", "--labels=samples.gpkg", "--save_outlines"]
+    with caplog.at_level(logging.INFO):
+        ious = classify_superpixels.main([*command, "--ignore_label=0"])
+    assert list(ious) == names
+    assert min(ious.values()) > 0.9
+    assert "12 held-out polygons" in caplog.text
+    assert "covers only the labeled pixels" in caplog.text
+    with rasterio.open("classes/masks/scene.tif") as file:
+        assert np.mean(file.read(1) == cover + 1) > 0.97
+        assert len({file.colormap(1)[value] for value in range(4)}) == 4
+    assert float(read_table()["scene.tif", "water"]["area_m2"]) == pytest.approx(3 * 320**2, rel=0.05)
+    about, _, _, fields = pyogrio.raw.read("classes/outlines/scene.gpkg")
+    columns = dict(zip(about["fields"], fields, strict=True))
+    assert set(columns["class"]) == set(names)
+    assert columns["area_m2"].sum() == pytest.approx(12 * 320**2, rel=0.002)
+    assert "ignore_label" not in caplog.text
+    classify_superpixels.main(command)
+    assert "`ignore_label` 0" in caplog.text
+
+
+@pytest.mark.parametrize("has_instances", [True, False])
+def test_touching_sample_cells_are_split_only_if_they_were_annotated_so(monkeypatch, has_instances):
+    monkeypatch.setattr(make_cells, "CELL", np.array([-110, -60, 20]))  # Such cells need no adapted model.
+    for seed, name in enumerate(["annotated/a", "annotated/b", "others/c"]):
+        image, cells = make_cells.draw_tissue(np.random.default_rng(seed))
+        Image.fromarray(image).save(f"{name}.tif")
+        if seed < 2:
+            Image.fromarray(cells if has_instances else cells > 0).save(f"{name}.png")
+    classify()
+    n_clumps = ndimage.label(cells)[1]
+    assert n_clumps < cells.max()
+    assert int(list(read_table().values())[1]["n_objects"]) == (cells.max() if has_instances else n_clumps)
+
+
+def test_all_outputs_describe_the_same_objects():
+    pytest.importorskip("shapely")
+    annotate(0, form="labelme")
+    image = draw_cells(9)[0]
+    Image.fromarray(image).save("others/a.png")
+    classify("--save_outlines")
+    objects, mask = (np.asarray(Image.open(f"classes/{name}/a.png")) for name in ("objects", "masks"))
+    rows = list(csv.DictReader(Path("classes/objects.csv").read_text(encoding="utf-8-sig").splitlines()))
+    features = json.loads(Path("classes/outlines/a.geojson").read_text())["features"]
+    assert [row["class"] for row in rows] == ["blue", "blue", "red", "red"]
+    for row, feature in zip(rows, features, strict=True):
+        inside = objects == int(row["label"])
+        found = [float(row[name]) for name in ("area", "centroid_y", "centroid_x", "mean_1")]
+        assert found == pytest.approx(
+            [inside.sum(), *ndimage.center_of_mass(inside), image[inside, 0].mean()]
+        )
+        assert feature["properties"]["classification"]["name"] == row["class"]
+
+    classify("--min_object_area=5000", "--save_outlines")
+    assert read_table()["a.png", "red"]["n_objects"] == "0"
+    assert not json.loads(Path("classes/outlines/a.geojson").read_text())["features"]
+    with Image.open("classes/masks/a.png") as file:
+        assert file.mode == "P"
+        np.testing.assert_array_equal(file, mask)
+
+
+def test_gray_may_join_rgb_but_other_bands_are_named(caplog):
+    annotate(0)
+    image = draw_cells(1)[0]
+    Image.fromarray(image).convert("L").save("others/gray.png")
+    Image.fromarray(image).convert("RGBA").save("others/opaque.png")
+    tifffile.imwrite("others/four.tif", image[..., [0, 1, 2, 2]], photometric="rgb", extrasamples=[0])
+    with pytest.raises(RunError, match="1 of the images failed"):
+        classify()
+    assert "four.tif has 4 bands" in caplog.text
+
+
+def test_an_image_that_cannot_fit_is_refused_before_fitting():
+    annotate(0)
+    shape, tile = (2**19, 2**19), (2**13, 2**13)
+    tifffile.imwrite(
+        "others/huge.tif", iter(4096 * [b""]), shape=shape, dtype="u1", tile=tile, compression="zlib"
+    )
+    with pytest.raises(InputError, match=r"classifying others.huge\.tif"):
+        classify()
+    assert not Path("classes").exists()
 
 
 def test_bad_input_is_named():

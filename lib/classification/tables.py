@@ -1,0 +1,47 @@
+"""Measure the classes and the objects of an image, and write them as tables."""
+
+import csv
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from lib.files.atomic import atomic_path
+
+Table = dict[str, Any]  # the columns for one image, each with one entry per row
+
+# A spreadsheet takes these names for a formula, a number, a date or a truth value.
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
+
+
+def average(labels: np.ndarray, n_labels: int, maps: Mapping[str, np.ndarray]) -> Table:
+    """Return the mean of the unmasked values of each map (H, W) for each label from 0, or else None."""
+    columns = {}
+    for name, values in maps.items():
+        is_valid = (labels >= 0) & ~np.ma.getmaskarray(values)
+        sums = np.bincount(labels[is_valid], np.ma.getdata(values)[is_valid], n_labels)
+        columns[name] = np.ma.divide(sums, np.bincount(labels[is_valid], minlength=n_labels)).tolist()
+    return columns
+
+
+def write_table(tables: Mapping[str, Table], path: Path) -> None:
+    """Write the rows of each named image as CSV, with the byte order mark that Excel needs to read UTF-8."""
+    names = dict.fromkeys(name for table in tables.values() for name in table)
+    with (
+        atomic_path(path) as to,
+        to.open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file,
+    ):
+        # Programs may read the other columns by their position, so the units come last.
+        writer = csv.DictWriter(file, ["image", *sorted(names, key=lambda name: name.startswith("area_"))])
+        writer.writeheader()
+        for image, table in tables.items():
+            for values in zip(*table.values(), strict=True):
+                row = dict(zip(table, values, strict=True))
+                writer.writerow(row | {"image": _as_text(image), "class": _as_text(row["class"])})
+
+
+def _as_text(name: str) -> str:
+    return f"'{name}" if _NOT_TEXT.fullmatch(name) else name
