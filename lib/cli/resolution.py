@@ -127,5 +127,22 @@ def _read_stored_options(parser: Parser, path: Path, given: Mapping[str, Any]) -
         advice = f"it has --{unknown[0]}; choose another `out_dir`"
         raise InputError(f"{path} comes from another script or version: {advice}", parameter="resume")
     moved = {name: given[name] for name in (*MOVABLE, *_DAVIS_FOLDERS) if name in stored and name in given}
+    for action in parser._actions:
+        if action.dest in stored and not _accepts(parser, action, value := stored[action.dest]):
+            raise InputError(f"{path} is damaged: its option --{action.dest} cannot be {value!r}")
     parser.set_defaults(**stored | moved | {"out_dir": path.parent})
     return vars(parser.parse_args([]))  # The parser converts stored strings as it does on the command line.
+
+
+def _accepts(parser: Parser, action: argparse.Action, value: Any) -> bool:
+    """Return True if a stored value could have come from the command line."""
+    values = value if isinstance(value, list) and action.nargs in ("+", "*", 2) else [value]
+    if isinstance(action.default, str) and action.type is None and not isinstance(value, str):
+        return False
+    try:
+        for each in values if value != action.default else ():
+            if not (isinstance(each, str) and Path(each).is_absolute()):  # A file may have moved.
+                parser._check_value(action, parser._get_value(action, str(each)))
+    except argparse.ArgumentError:
+        return False
+    return True

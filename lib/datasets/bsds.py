@@ -6,8 +6,10 @@ import numpy as np
 from scipy.io import loadmat
 
 from lib.datasets.base import FileDataset, SegmentedImage
+from lib.datasets.label_maps import cast_labels
 from lib.files.images import read_image
 from lib.files.listing import list_visible
+from lib.files.reading import named_errors
 from lib.runtime.errors import InputError
 
 # The possible parents of `images`, for each folder of the official download and for mirrors as the root.
@@ -60,11 +62,11 @@ class BSDSDataset(FileDataset):
 
     def read(self, image_file: Path, label_files: list[Path]) -> SegmentedImage:
         (label_file,) = label_files
-        try:
+        with named_errors(label_file, "BSDS500 annotation file"):
             cells = loadmat(label_file, variable_names=["groundTruth"])["groundTruth"]
-            annotations = [cell["Segmentation"].item().astype(np.int32) for cell in cells.flat]
-        except Exception as error:  # SciPy raises various errors for broken bytes
-            raise InputError(f"{label_file} is not a readable BSDS500 annotation file ({error})") from error
+            annotations = [
+                cast_labels(cell["Segmentation"].item(), np.int32, label_file) for cell in cells.flat
+            ]
         return SegmentedImage(image_file.stem, read_image(image_file), annotations)
 
 

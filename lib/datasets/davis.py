@@ -7,7 +7,7 @@ import numpy as np
 from PIL import Image
 
 from lib.datasets.base import FileDataset, SegmentedImage
-from lib.datasets.label_maps import read_label_map
+from lib.datasets.label_maps import cast_labels, read_label_map
 from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.listing import list_folders, list_visible, read_lines
 from lib.files.videos import list_in_order
@@ -124,7 +124,7 @@ def read_object_numbers(file: Path, shape: tuple[int, int]) -> np.ndarray:
     If the other objects are numbered from 1, the value 255 becomes `VOID`. Otherwise, 255 is an object. See
     `read_label_map` for the file formats.
     """
-    numbers = read_label_map(file).astype(np.int32)
+    numbers = cast_labels(read_label_map(file, shape), np.int32, file)
     if set(np.unique(numbers)) <= {0, 255}:
         numbers //= 255
     numbers[is_void(numbers)] = VOID

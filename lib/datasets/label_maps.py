@@ -11,13 +11,8 @@ from scipy import ndimage
 from scipy.ndimage import distance_transform_edt, gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
 
-from lib.datasets.class_names import (
-    NO_FIELD,
-    Objects,
-    color_key,
-    read_color_names,
-)
-from lib.files.images import lay_over, read_stored
+from lib.datasets.class_names import NO_FIELD, Objects, color_key, read_color_names
+from lib.files.images import check_header, lay_over, read_stored
 from lib.files.reading import StoredImage, named_errors
 from lib.files.tiff import NODATA_TAG
 from lib.runtime.errors import InputError
@@ -49,14 +44,14 @@ class LabelMapFile:
 
     def read(self, size: tuple[int, int], image: Path | None, class_field: str | None = NO_FIELD) -> Objects:
         """Read the labels. Unless `class_field` is `NO_FIELD`, also find their colors and classes."""
-        labels = read_label_map(self.file)
+        labels = read_label_map(self.file, size)
         objects = Objects(labels, {}) if class_field == NO_FIELD else _describe_labels(self.file, labels)
         return (
             objects if image is None else objects._replace(labels=lay_over(image, objects.labels, self.file))
         )
 
 
-def read_label_map(file: Path) -> np.ndarray:
+def read_label_map(file: Path, size: tuple[int, int] | None = None) -> np.ndarray:
     """Read a label map, (H, W) integers. The nodata pixels of a TIFF file are masked.
 
     A .npy file must hold integers or booleans. In an image file, the labels are palette indices, gray values
@@ -64,16 +59,17 @@ def read_label_map(file: Path) -> np.ndarray:
     of DAVIS and PASCAL VOC, their indices in it are the labels. A lossy format such as JPEG can only hold a
     black and white mask.
 
-    Raises `InputError` for any other content.
+    Raises `InputError` for any other content, and for a file that is far too large for an image of `size`.
     """
     with named_errors(file, "label map"):
         if file.suffix.lower() == ".npy":
-            labels = np.load(file)
+            labels = np.array(np.load(file, mmap_mode="r"))  # Mapping checks the header against the size.
             # Network outputs often have axes of length 1.
             labels = labels.squeeze() if labels.ndim > 2 else labels
             if labels.ndim != 2 or labels.dtype.kind not in "iub":
                 raise InputError(f"must be an array (H, W) of integers, got {labels.dtype} of {labels.shape}")
             return labels.astype(np.uint8) if labels.dtype == bool else labels
+        check_header(file, size)
         # TIFF files that Pillow cannot open are read below.
         with suppress(UnidentifiedImageError), Image.open(file) as image:
             if image.mode in ("1", "P"):
@@ -87,6 +83,15 @@ def read_label_map(file: Path) -> np.ndarray:
         labels = _colors_to_labels(np.ma.filled(stored.pixels, 0), stored, file)
         is_empty = np.ma.getmaskarray(stored.pixels).all(axis=2)
         return np.ma.MaskedArray(labels, is_empty) if is_empty.any() else labels
+
+
+def cast_labels(labels: np.ndarray, dtype: type, file: Path) -> np.ndarray:
+    """Convert the labels of a file to an integer type; raise `InputError` if that would change any."""
+    with np.errstate(invalid="ignore"):
+        converted: np.ndarray = labels.astype(dtype)
+        if (converted.astype(labels.dtype) != labels).any():
+            raise InputError(f"{file} has NaN, huge or non-integer labels; save them as 32-bit integers")
+    return converted
 
 
 def _describe_labels(file: Path, labels: np.ndarray) -> Objects:
@@ -160,11 +165,9 @@ def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np
         return (brightness > 127).astype(np.int32)
     if (colors == colors[..., :1]).all():
         grays = colors[..., 0]
-        if grays.dtype.kind == "f" and (grays % 1).any():
-            raise InputError("has non-integer labels; save the label map with integers")
         if grays.dtype in (np.uint8, np.uint16):
             grays = _without_soft_edges(grays, colors[..., :1], file)
-        return grays.astype(np.int32 if grays.dtype.itemsize < 4 else np.int64)
+        return cast_labels(grays, np.int32 if grays.dtype.itemsize < 4 else np.int64, file)
     to_integer = np.array([1 << 32, 1 << 16, 1])
     present, labels = np.unique(colors @ to_integer, return_inverse=True)
     labels = labels.reshape(colors.shape[:2])

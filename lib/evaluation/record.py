@@ -5,6 +5,7 @@ import logging
 import platform
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from lib.files.atomic import name_failed_write, prepare_out_dir
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 from lib.runtime.ranks import is_first_rank
+from lib.runtime.settings import check_settings
 from lib.slic import check_n_spixels
 
 logger = logging.getLogger(__name__)
@@ -33,6 +35,8 @@ _TABLES = (
     "curve_means.csv",
     "comparisons.csv",
 )
+
+_RECORD_TYPES = {"methods": dict[str, dict], "data": dict[str, dict], "metrics": list[str], "options": dict}
 
 N_TIMED_IMAGES = 5
 
@@ -140,13 +144,13 @@ def open_results(
         _check_same_run(record, earlier, out_dir)
         text = journal.read_text(encoding="utf-8", errors="replace") if journal.exists() else ""
         *lines, _ = text.split("\n")  # A crash may have truncated the last line.
-        write_text(journal, "".join(f"{line}\n" for line in lines))
-        try:
-            return earlier, [json.loads(line) for line in lines]
-        except ValueError as error:
-            message = f"must be set to start again: {journal} is damaged"
-            raise InputError(message, parameter="overwrite") from error
-    starts = tuple(f"{data['pictures']}_" for data in earlier.get("data", {}).values())
+        with suppress(ValueError):
+            entries = [json.loads(line) for line in lines]
+            if all(isinstance(entry, dict) and "dataset" in entry for entry in entries):
+                write_text(journal, "".join(f"{line}\n" for line in lines))
+                return earlier, entries
+        raise InputError(f"must be set to start again: {journal} is damaged", parameter="overwrite")
+    starts = tuple(f"{data.get('pictures')}_" for data in earlier.get("data", {}).values())
     for path in (*present, *(out_dir / PICTURES).iterdir()):
         if path in present or path.name.startswith(starts):
             path.unlink()
@@ -156,10 +160,12 @@ def open_results(
 
 def read_record(out_dir: Path) -> dict[str, Any]:
     """Return the record of the evaluation in a folder; it is empty if the file is missing or damaged."""
-    try:
-        return json.loads((out_dir / RECORD).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
+    with suppress(OSError, ValueError):
+        record = json.loads((out_dir / RECORD).read_text(encoding="utf-8"))
+        if isinstance(record, dict):
+            check_settings(record, _RECORD_TYPES)
+            return record
+    return {}
 
 
 def append_line(out_dir: Path | None, entry: Mapping[str, Any]) -> None:

@@ -48,6 +48,8 @@ def atomic_path(path: Path) -> Iterator[Path]:
             with temporary.open("ab") as file:
                 file.write(bytes(2**20))
             raise
+        except RunError as error:  # The writer has used this function too.
+            raise RunError(str(error).replace(temporary.name, path.name)) from error
         finally:
             temporary.unlink(missing_ok=True)
 

@@ -17,11 +17,15 @@ from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import ValueRange, check_value_range, show_image
 from lib.runtime.defaults import Region
-from lib.runtime.errors import InputError
+from lib.runtime.errors import InputError, size_text
+from lib.runtime.memory import check_memory
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
+_HARMLESS_PIXELS = 2**25  # These are decoded within 1 GB.
+# Even a blank image in these formats has fewer pixels per byte.
+_PLAIN_SUFFIXES, _MAX_PIXELS_PER_BYTE = (".png", ".jpg", ".jpeg", ".gif", ".bmp"), 10_000
 # Pillow only writes or only identifies these formats, or needs another program for them.
 _OTHER_FORMATS = ("BUFR", "EPS", "GRIB", "HDF5", "MPEG", "PALM", "PDF", "WMF")
 # These TIFF files hold the raw values of a camera, or the overviews and masks that GDAL adds to an image.
@@ -89,6 +93,8 @@ def read_mask(path: Path, window: Region | None = None, *, image: Path | None = 
     in a TIFF file are outside. The mask is laid over its `image`, see `lay_over`.
     """
     with named_errors(path, "mask"):
+        if image is not None and image.is_file():
+            check_header(path, read_image_shape(image))
         colors, opacity, picture = _read_marks(path, window)
         is_inside = colors != 0
         if picture.is_lossy:
@@ -155,6 +161,18 @@ def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
     """Read the height and width in pixels of an image as it is stored, and its EXIF orientation."""
     with named_errors(path, "image"):
         return (tiff if is_tiff(path) else pillow).read_header(path)
+
+
+def check_header(path: Path, shape: tuple[int, int] | None = None) -> None:
+    """Refuse a size that fits neither the file, nor the memory, nor the image (H, W) that it belongs to."""
+    (height, width), _ = read_header(path)
+    if (n_pixels := height * width) > _HARMLESS_PIXELS:
+        stated = f"{path} states {size_text((height, width))} pixels"
+        if n_pixels > _MAX_PIXELS_PER_BYTE * path.stat().st_size and path.suffix.lower() in _PLAIN_SUFFIXES:
+            raise InputError(f"{stated}, but is too short to hold them")
+        if shape and n_pixels > 64 * shape[0] * shape[1] and not read_georeference(path).has_place:
+            raise InputError(f"{stated}, but its image has {size_text(shape)}")
+        check_memory(3 * n_pixels, f"{stated}, so it", "use a tiled TIFF file with `spixel_size`")
 
 
 def read_place(image: Path) -> Georeference:
@@ -267,6 +285,8 @@ def read_stored(
     are all bands. `window` is only for a TIFF file that `has_windows`.
     """
     path = Path(path)
+    if window is None:
+        check_header(path)
     stored = tiff.read(path, bands, whole=whole, window=window) if is_tiff(path) else pillow.read(path, bands)
     if stored.pixels.dtype.kind == "c":
         raise InputError("has complex pixels; convert it to their amplitude")

@@ -11,6 +11,7 @@ import numpy as np
 from scipy.ndimage import distance_transform_edt
 
 from lib.files.atomic import real_path
+from lib.files.images import check_header
 from lib.files.listing import list_folders, list_visible
 from lib.files.numbering import counter_of, has_gaps, in_order, numbers_of
 from lib.files.pillow import read_wide_colors
@@ -194,7 +195,9 @@ def _read_array(path: Path) -> np.ndarray:
 
 def _read_kitti(path: Path) -> np.ndarray:
     """Read dx and dy in 64ths of a pixel with an offset of 2**15; the third channel marks valid pixels."""
-    channels = read_wide_colors(path) if _is_flow_file(path) else None
+    check_header(path)
+    with named_errors(path, "KITTI flow file"):
+        channels = read_wide_colors(path) if _is_flow_file(path) else None
     if channels is None or channels.shape[2] != 3:
         advice = "a color visualization cannot be converted back to flow"
         raise InputError(f"{path} is not a 16-bit color PNG in the KITTI format, or is damaged; {advice}")

@@ -4,6 +4,7 @@ import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from lib.files.atomic import atomic_path, name_failed_write, prepare_out_dir
 from lib.files.weights import read_checkpoint, save_checkpoint
 from lib.outputs.plots import Curve, plot_curves, save_figure
 from lib.runtime.errors import DamagedFileError, InputError
+from lib.runtime.settings import has_type
 
 logger = logging.getLogger(__name__)
 
@@ -129,12 +131,18 @@ def list_checkpoints(folder: Path) -> list[Path]:
 
 
 def read_log(path: Path) -> list[dict[str, float | None]]:
-    """Read the log of a run, without a last line that a crash has truncated."""
-    *lines, _ = path.read_text().split("\n") if path.exists() else [""]
-    try:
-        return [json.loads(line) for line in lines]
-    except ValueError as error:
-        raise InputError(f"{path} is damaged ({error}); remove it to continue without it") from error
+    """Read the log of a run, without damaged lines, and without a last line that a crash has truncated."""
+    *lines, _ = path.read_bytes().split(b"\n") if path.exists() else [b""]
+    entries = []
+    for line in lines:
+        with suppress(ValueError):
+            if has_type(entry := json.loads(line), dict[str, float | None]) and has_type(
+                entry.get("step"), int
+            ):
+                entries.append(entry)
+    if len(entries) < len(lines):
+        logger.warning("%s has %d damaged lines, which are skipped", path, len(lines) - len(entries))
+    return entries
 
 
 def draw_training(log: Sequence[Mapping[str, Any]], path: Path) -> None:
