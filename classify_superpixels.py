@@ -119,7 +119,8 @@ def load_model(args: argparse.Namespace) -> lib.LoadedModel:
     if cli.channel_options(args) is not None:
         args.comp_model_weights, args.deepfdim, args.optflow_deepfdim = args.base_model_weights, None, None
         return cli.load_composite(args)
-    logger.warning("%s gets no extra channels, so only its base model is used", args.base_model_weights)
+    text = "%s gets no extra channels, so only its base model is used; `extra` adds them"
+    logger.warning(text, args.base_model_weights)
     return lib.find_base_model(loaded, [])[1]
 
 

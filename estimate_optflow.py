@@ -263,7 +263,9 @@ def _find_videos(args: argparse.Namespace, preset: str) -> list[Source]:
     if args.davis2017_root:
         from lib.datasets import davis
 
-        names = None if args.davis_split is None else davis.read_split(args.davis_split)
+        names = (
+            None if args.davis_split is None else davis.read_split(args.davis_split, root=args.davis2017_root)
+        )
         frames = davis.find_frames(args.davis2017_root, names, named_in=f"--davis_split {args.davis_split}")
         for name, files in frames.items():
             videos.append((lib.video_of_images(name, files, frame_shape=davis.common_shape(files[0])), files))

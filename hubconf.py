@@ -7,10 +7,10 @@ from typing import Any
 from ssn_superpixels import Segmenter, shipped_weights
 from ssn_superpixels.lib.runtime.defaults import DEFAULT_MODEL
 
-# `torch.hub` adds this folder in front, and removes it after the call. Worker processes that are started by
-# spawn or forkserver import `ssn_superpixels` from the path that they inherit.
-_FOLDER = str(Path(__file__).resolve().parent)
-if _FOLDER not in sys.path[1:]:
+# `torch.hub` removes the clone from the import path after the call. Worker processes that are started by
+# spawn or forkserver still have to import `ssn_superpixels` from the path that they inherit.
+_FOLDER = str(Path(__file__).resolve().parent / ".ci" / "redirect")
+if _FOLDER not in sys.path:
     sys.path.append(_FOLDER)
 
 dependencies = ["torch", "numpy", "scipy", "skimage", "PIL", "tifffile", "shapely", "filelock", "lazy_loader"]

@@ -8,6 +8,7 @@ or another optical flow option, the flow model is used, so that superpixels also
 from __future__ import annotations
 
 import logging
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
@@ -23,6 +24,7 @@ from lib.cli.inference import (
     segment_with_channels,
 )
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
+from lib.runtime.importing import PACKAGE, SCRIPTS
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +44,8 @@ def build_parser() -> cli.Parser:
     cli.add_shared(parser.channels, "optflow_scale", "optflow_deepfdim")
     help = "load a composite model from this checkpoint; default: the pretrained flow model, if flow is used"
     cli.add_shared(parser.channels, "comp_model_weights", default=None, help=help)
+    names = ", ".join([*SCRIPTS[1:], "demo.make_cells", "demo.make_depth"])
+    parser.epilog = textwrap.fill(f"Run the other scripts as python -m {PACKAGE}.NAME: {names}.", 100)
     return parser
 
 

@@ -1,10 +1,12 @@
 """Build hook of Hatchling, with which every installation adds only the name `ssn_superpixels`.
 
 A wheel contains the modules inside that package, as `lib/runtime/importing.py` describes. An editable
-installation consists of one module, which replaces itself with `ssn_superpixels.py` of the clone.
+installation consists of one module, which replaces itself with `ssn_superpixels.py` of the clone. Type
+checkers and editors cannot follow that, so they get a copy of the package as stubs.
 """
 
 import os
+import re
 import runpy
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,21 +17,6 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PACKAGE = "ssn_superpixels"
 
-# The path is a bytes literal, so the module is ASCII and does not depend on the locale.
-_REDIRECT = '''"""Editable installation: replace this module with the one in the clone."""
-
-import os
-import sys
-from importlib.util import module_from_spec, spec_from_file_location
-
-path = os.fsdecode({path!r})
-if not os.path.isfile(path):
-    raise ImportError(f"{{path}} is missing; if the clone has moved, run `pip install -e .` in it again")
-spec = spec_from_file_location(__name__, path)
-sys.modules[__name__] = module_from_spec(spec)
-spec.loader.exec_module(sys.modules[__name__])
-'''
-
 
 class PackageHook(BuildHookInterface):
     """Write the modules to a temporary folder, from which Hatchling makes the wheel."""
@@ -38,11 +25,12 @@ class PackageHook(BuildHookInterface):
         self._temporary = TemporaryDirectory()
         root, folder = Path(self.root), Path(self._temporary.name)
         if version == "editable":
-            redirect = folder / f"{PACKAGE}.py"
-            redirect.write_text(_REDIRECT.format(path=os.fsencode(root / redirect.name)), encoding="ascii")
-            build_data["force_include_editable"][str(redirect)] = redirect.name
+            write_redirect(root, folder / f"{PACKAGE}.py")
+            collect_package(root, folder / f"{PACKAGE}-stubs", as_stubs=True)
+            build_data["force_include_editable"] |= {str(path): path.name for path in folder.iterdir()}
         else:
             collect_package(root, folder)
+            (folder / "py.typed").touch()
             build_data["force_include"][str(folder)] = PACKAGE
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
@@ -51,16 +39,25 @@ class PackageHook(BuildHookInterface):
             remove_path_file(artifact_path)
 
 
-def collect_package(root: Path, package: Path) -> None:
+def write_redirect(root: Path, to: Path) -> None:
+    """Write the module of an editable installation. A bytes literal makes it independent of the locale."""
+    line = f"path = os.fsdecode({os.fsencode(root / to.name)!r})"
+    source = (root / ".ci/redirect" / to.name).read_text(encoding="ascii")
+    to.write_text(re.sub(r"(?m)^path = .*", lambda _: line, source), encoding="ascii")
+
+
+def collect_package(root: Path, package: Path, *, as_stubs: bool = False) -> None:
     """Copy the modules of a clone to a folder, with the imports that they need in the package."""
     importing = runpy.run_path(str(root / "lib/runtime/importing.py"))
-    modules = [root / f"{name}.py" for name in importing["MODULES"]]
+    modules = [root / f"{name}.py" for name in ("model", *importing["SCRIPTS"])]
+    modules += sorted((root / "demo").glob("*.py"))
     modules += [file for suffix in ("py", "pyi") for file in sorted((root / "lib").rglob(f"*.{suffix}"))]
     copies = {module: package / module.relative_to(root) for module in modules}
     copies[root / f"{PACKAGE}.py"] = package / "__init__.py"
     for module, copy in copies.items():
         source = importing["prefix_imports"](module.read_text(encoding="utf-8"))
         copy.parent.mkdir(parents=True, exist_ok=True)
+        copy = copy.with_suffix(".pyi") if as_stubs else copy  # An existing stub comes later, and wins.
         copy.write_text(source, encoding="utf-8", newline="\n")
 
 

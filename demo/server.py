@@ -30,7 +30,7 @@ CLEAR_SECOND_FILE = f"() => [null, {RGB!r}]"
 def build_app(args: Namespace, folder: Path) -> Any:
     """Return the page as a `gradio.Blocks`. Uploads and results stay in `folder` for an hour."""
     os.environ |= {**OFFLINE, "GRADIO_TEMP_DIR": str(folder)}
-    gr: Any = need("gradio", "the page needs Gradio: pip install -r requirements-demo.txt")
+    gr: Any = need("gradio", "the page needs Gradio: pip install gradio")
     with gr.Blocks(title="Superpixels", fill_width=True, delete_cache=(600, LIFETIME)) as app:
         widgets = Widgets(gr)
         page = Page(gr, widgets, args, folder, app.upload_file_set)

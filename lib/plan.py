@@ -188,6 +188,6 @@ def _warn_about_unused_settings(model: SuperpixelModel, *, dissolves_rims: bool)
     if not model.is_legacy:
         unused += ["learned_channel_weight", "learned_flow_weight", "foreground_weight", "full_confidence"]
     for name in unused:
-        if getattr(model.pipeline, name) != getattr(model.initial_pipeline, name):
+        if getattr(model.pipeline, name) != getattr(model.initial_pipeline or model.pipeline, name):
             text = f"`pipeline.{name}` has no effect on this model; see `PipelineSettings` in docs/api.md"
             warnings.warn(text, stacklevel=2)

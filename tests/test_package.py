@@ -6,6 +6,7 @@ import os
 import pickle
 import py_compile
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from PIL import Image
 
 import ssn_superpixels
 from helpers import make_quadrants
+from lib.runtime.importing import prefix_imports
 
 REPO_ROOT = Path(__file__).parent.parent
 
@@ -85,6 +87,26 @@ def test_installed_command(site, tmp_path):
     assert {"--base_model_weights", "--comp_model_weights", "--extra", "--optflow_data"} <= set(text.split())
 
 
+@pytest.mark.integration
+def test_the_wheel_adapts_evaluates_and_classifies(site, tmp_path):
+    def run(command):
+        return run_apart(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
+
+    assert "classify_superpixels" in " ".join(run("segment --help"))
+    assert "-m ssn_superpixels.eval_base_model --bsds_root" in " ".join(run("eval_base_model --help"))
+    run("demo.make_cells cells")
+    for file in tmp_path.glob("cells/*/0[1-9].*"):
+        file.unlink()
+    advice = run("train_base_model --data_root cells/annotated --recipe adapt --train_iter 2")[-1]
+    assert "-m ssn_superpixels.classify_superpixels" in advice
+    run_apart(shlex.split(advice.rpartition(": ")[2])[1:], tmp_path, site)
+    assert (tmp_path / "log/overlays/00.png").is_file()
+    options = "--data_root cells/annotated --base_model_weights log/best_model.pth"
+    words = " ".join(run(f"eval_base_model {options} --limit 1")).split()
+    assert not {"base", "fast"} & set(words)
+    assert run(f"classify_superpixels cells/others {options}")[-1].startswith("1 images classified")
+
+
 @pytest.fixture(scope="module")
 def editable(tmp_path_factory):
     """A clone with an edit that prints a line, and a folder with the files of its editable installation."""
@@ -102,7 +124,12 @@ def editable(tmp_path_factory):
 @pytest.mark.integration
 def test_an_editable_installation_adds_one_module(editable):
     (metadata,) = editable.glob("*.dist-info")
-    assert {*editable.iterdir()} == {metadata, editable / "ssn_superpixels.py"}
+    assert {*editable.iterdir()} == {
+        metadata,
+        editable / "ssn_superpixels.py",
+        editable / "ssn_superpixels-stubs",
+    }
+    assert "class Segmenter" in (editable / "ssn_superpixels-stubs/lib/segmenter.pyi").read_text("utf-8")
     assert (editable / "ssn_superpixels.py").read_bytes().isascii()
     assert ".pth" not in (metadata / "RECORD").read_text()
 
@@ -144,6 +171,46 @@ print(first.__name__)
     assert run_apart(["-c", program], REPO_ROOT) == [f"ssn_superpixels.{first}"]
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import lib.networks.layers\nfound = lib.networks.layers",
+        "import os, lib.networks.layers as found  # a comment",
+        "import model, lib\nfound = lib.networks.layers",
+        "if True: import model as found",
+        "from  lib.networks \\\n import(layers as found)",
+        "import importlib; found = importlib.import_module('model')",
+    ],
+)
+def test_every_form_of_import_works_without_the_short_names(monkeypatch, source):
+    for name in ("lib", "lib.networks", "lib.networks.layers", "model"):
+        monkeypatch.setitem(sys.modules, name, None)
+    exec(prefix_imports(source), names := {})
+    assert names["found"].ConvBlock.__module__ == "ssn_superpixels.lib.networks.layers"
+    unrelated = "import library, models\nfrom other import model"
+    assert prefix_imports(unrelated) == unrelated
+
+
+@pytest.mark.integration
+def test_a_faulty_network_file_stops_no_other_model(site, tmp_path):
+    networks = shutil.copytree(site, tmp_path / "site") / "ssn_superpixels/lib/networks"
+    (networks / "broken.py").write_text("def (")
+    (networks / "own.py").write_text("import lib.networks.layers\nprint('imported')")
+    command, environment = (
+        [sys.executable, "-m", "ssn_superpixels.segment"],
+        os.environ | {"PYTHONPATH": "site"},
+    )
+    run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
+    assert "imported" in run.stdout
+    assert run.stderr.startswith("warning: lib/networks/broken.py cannot be imported (SyntaxError")
+
+
+def test_a_segmenter_that_version_1_11_pickled_works():
+    segmenter = ssn_superpixels.Segmenter.from_checkpoint()
+    del segmenter.merge_cost, segmenter.model.initial_pipeline
+    assert pickle.loads(pickle.dumps(segmenter))(make_quadrants()[0], 12).n_measured == 12
+
+
 def test_the_bytecode_of_an_unchanged_file_is_not_used(tmp_path):
     """Tools such as `compileall` write bytecode that imports the short names."""
     shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib", ignore=shutil.ignore_patterns("__pycache__"))
@@ -156,13 +223,16 @@ def test_the_bytecode_of_an_unchanged_file_is_not_used(tmp_path):
 
 @pytest.mark.integration
 def test_torch_hub(tmp_path):
-    (tmp_path / "model.py").write_text("")  # a module of the user
+    (tmp_path / "lib.py").write_text("")  # The user has a module and a folder with our short names.
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/net.py").write_text("")
     program = f"""
-import model, torch
+import lib, torch
 import numpy as np
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 segmenter = torch.hub.load({str(REPO_ROOT)!r}, "ssn", source="local", weights="small", n_iter=3)
+import model.net
 image = np.arange(1860, dtype=np.uint8).reshape(20, 31, 3)
 with ProcessPoolExecutor(1, get_context("spawn")) as pool:
     in_worker = pool.submit(segmenter, image, 12).result()

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import lib
-from lib.cli.entry_point import REPO_ROOT
+from lib.cli.entry_point import REPO_ROOT, runs_as_package
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
 from lib.runtime.notices import RESULT
 
@@ -37,9 +37,14 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
             "another `out_dir`"
         )
     weights, with_extra = args.out_dir / "best_model.pth", training.model.n_extra_channels > 0
+    masks = (
+        "; for masks and counts, run classify_superpixels.py; for superpixels"
+        if args.recipe == "adapt"
+        else ""
+    )
     if not training.gains:
         command = inference_command(args, training, weights, with_extra=with_extra)
-        return f"the gain of {weights} is unknown, because the run has no validation score: {command}"
+        return f"the gain of {weights} is unknown, because the run has no validation score{masks}: {command}"
 
     # A composite has to beat the stronger of its two baselines, neither of which needs training.
     baseline, gain = min(training.gains.items(), key=lambda item: item[1].mean)
@@ -55,14 +60,15 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
     _, unit = lib.groups_of(training.data.scored_set)
     doubts = list_doubts(gain, unit, is_held_out=training.data.is_disjoint)
     command = inference_command(args, training, weights, with_extra=with_extra)
-    return f"{'; '.join([choice, verdict, *doubts])}: {command}"
+    return f"{'; '.join([choice, verdict, *doubts])}{masks}: {command}"
 
 
 def inference_command(
     args: argparse.Namespace, training: lib.Training, weights: Path, *, with_extra: bool
 ) -> str:
     """Return a command that segments the user's images at the validated scale, and saves their labels."""
-    words: list[Any] = ["python", REPO_ROOT / "segment.py", *_name_inputs(args, training.data)]
+    script = "segment.py" if runs_as_package() else REPO_ROOT / "segment.py"
+    words: list[Any] = ["python", script, *_name_inputs(args, training.data)]
     if with_extra and not args.data_root:
         words.append("--flow")
     for name in ["value_range", "bands", *(["extra", "extra_bands", "extra_missing"] if with_extra else [])]:

@@ -6,6 +6,8 @@ import difflib
 import logging
 import os
 import re
+import shlex
+import shutil
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -15,6 +17,7 @@ from typing import NoReturn
 from lib.cli.types import BOOL
 from lib.runtime import ranks
 from lib.runtime.errors import LOST_WORKER, InputError, OtherRankError, RunError, is_out_of_memory
+from lib.runtime.importing import PACKAGE, SCRIPTS
 from lib.runtime.notices import RESULT, quiet, silence_readers
 from lib.runtime.ranks import is_first_rank, joined_ranks
 from lib.runtime.signals import Stop, stop_flag
@@ -59,8 +62,26 @@ def option_name(parameter: str) -> str:
 
 
 def with_options(message: str) -> str:
-    """Replace parameters in backquotes by their options."""
-    return re.sub(r"`([a-z]\w*)`", lambda match: f"--{option_name(match[1])}", message)
+    """Replace parameters in backquotes by their options, and scripts by their commands."""
+    return re.sub(r"`([a-z]\w*)`", lambda match: f"--{option_name(match[1])}", with_commands(message))
+
+
+def runs_as_package() -> bool:
+    """Return True if scripts are run as modules of the installed package, and not as files of a clone."""
+    return (
+        getattr(sys.modules["__main__"], "__package__", None) == PACKAGE
+        or not (REPO_ROOT / f"{PACKAGE}.py").exists()
+    )
+
+
+def with_commands(text: str) -> str:
+    """Replace the file names of scripts by commands, if the package is installed."""
+    if not runs_as_package():
+        return text
+    is_active = Path(shutil.which("python") or "").parent == Path(sys.executable).parent
+    python = "python" if is_active else shlex.quote(sys.executable)
+    pattern = rf"(?:python )?(?<![^\s(])({'|'.join(SCRIPTS)})\.py\b"
+    return re.sub(pattern, lambda match: f"{python} -m {PACKAGE}.{match[1]}", text)
 
 
 class Parser(argparse.ArgumentParser):
@@ -84,6 +105,7 @@ class Parser(argparse.ArgumentParser):
     ) -> None:
         if examples:
             description = "examples:\n" + "".join(f"  {each}\n" for each in examples) + f"\n{description}"
+        prog = prog or Path(sys.argv[0]).name  # From Python 3.14 on, the default may include "python -m".
         super().__init__(
             prog, f"%(prog)s {usage}", description, formatter_class=_HelpFormatter, allow_abbrev=False
         )
@@ -138,10 +160,13 @@ class Parser(argparse.ArgumentParser):
                     formatter.add_argument(action)
             formatter.end_section()
         formatter.add_text("--help_all lists all options." if is_short else None)
-        return formatter.format_help()
+        formatter.add_text(self.epilog)
+        return with_commands(formatter.format_help())
 
     def error(self, message: str) -> NoReturn:
-        self.exit(2, f"{self.prog}: error: {_in_one_line(message)}\n" if is_first_rank() else None)
+        self.exit(
+            2, f"{self.prog}: error: {with_commands(_in_one_line(message))}\n" if is_first_rank() else None
+        )
 
 
 class _ShowAllOptions(argparse.Action):
@@ -177,7 +202,8 @@ class _HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescrip
 class _OutputHandler(logging.StreamHandler):
     """Log to standard output, above progress bars; if that fails, end the program without a traceback.
 
-    Messages name options in place of parameters, and a quiet run leaves out information.
+    Warnings and errors are marked as such, and go to standard error. Messages name options in place of
+    parameters, and a quiet run omits information.
     """
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -187,6 +213,9 @@ class _OutputHandler(logging.StreamHandler):
             return
         message = with_options(record.getMessage()).encode("utf-8", "backslashreplace")
         record.msg, record.args = message.decode(), None  # names of files may be no UTF-8
+        self.stream = sys.stdout
+        if record.levelno >= logging.WARNING:
+            self.stream, record.msg = sys.stderr, f"{record.levelname.lower()}: {record.msg}"
         with tqdm.external_write_mode():
             super().emit(record)
 
@@ -225,7 +254,8 @@ def run(main: Callable[[], object]) -> NoReturn:
         if (error.name or "").partition(".")[0] in ("lib", "model", "ssn_superpixels"):
             raise
         requirements = REPO_ROOT / "requirements.txt"  # only in a checkout
-        needed = f"-r {requirements}" if requirements.exists() else error.name
+        package = (error.name or "").partition(".")[0].replace("sklearn", "scikit-learn")
+        needed = f"-r {requirements}" if requirements.exists() else package
         missing = f"the package {error.name} is missing: pip install {needed}"
         is_missing = isinstance(error, ModuleNotFoundError)
         status = _report(missing if is_missing else f"a package cannot be loaded ({error})", 2)

@@ -216,10 +216,10 @@ def evaluate_models(
         )
     used = lib.weight_files(methods)
     for name, path in used.items():
-        logger.info("row %s: weights of %s", name, path)
+        logger.info("evaluating %s%s", path, f", under the key {name}" if len(names) > 1 else "")
     _warn_of_unscored_model(args, list(used.values()))
     for each in sets:
-        lib.warn_of_training_images(used, each.dataset, each.name)
+        lib.warn_of_training_images({path: path for path in used.values()}, each.dataset, each.name)
     options = {
         "n_spixels": args.nspix,
         "device": lib.resolve_device(args.device),

@@ -64,9 +64,9 @@ class DAVISDataset(FileDataset):
         max_frames: int | None = None,
         parameter: str = "davis_split",
     ) -> None:
-        videos = read_split(split, parameter=parameter)
+        videos = read_split(split, parameter=parameter, root=davis2017_root)
         if optflow_folder is not None and split in ("train", "val") and parameter != "davis_split":
-            videos = _videos_with_flow(videos, Path(optflow_folder), optflow_method, split)
+            videos = _videos_with_flow(videos, davis2017_root, Path(optflow_folder), optflow_method, split)
         frames_of_videos = find_frames(davis2017_root, videos, named_in=f"`{parameter}` {split}")
         self.max_frames = max_frames
         # These lengths count all frames, including those beyond `max_frames`.
@@ -162,8 +162,11 @@ def find_frames(
     return {video: list_in_order(frame_root / video, (".jpg",)) for video in videos}
 
 
-def read_split(split: str, *, parameter: str = "davis_split") -> list[str]:
-    """Read the video names of a built-in split, or of a text file with one name a line."""
+def read_split(split: str, *, parameter: str = "davis_split", root: Path | None = None) -> list[str]:
+    """Read the video names of a built-in split, or of a text file with one name a line.
+
+    If `root` holds DAVIS 2016, a built-in split omits the videos that DAVIS 2017 has added.
+    """
     file = SPLIT_LIST_DIR / f"{split}.txt" if split in SPLITS else Path(split)
     try:
         videos = list(dict.fromkeys(map(_video_in_line, read_lines(file))))
@@ -172,6 +175,10 @@ def read_split(split: str, *, parameter: str = "davis_split") -> list[str]:
         raise InputError(text, parameter=parameter) from error
     if not videos:
         raise InputError(f"{split} lists no videos; write one name per line", parameter=parameter)
+    if root and split in SPLITS and not Path(root, "DAVIS/ImageSets/2017").exists():
+        lists = list_visible(Path(root, "DAVIS/ImageSets/480p"), "*.txt")
+        known = {video for each in lists for video in read_split(str(each), parameter=parameter)}
+        return [video for video in videos if video in known] or videos
     return videos
 
 
@@ -186,14 +193,17 @@ def _video_in_line(line: str) -> str:
     return path.parent.name if is_frame else path.name
 
 
-def _videos_with_flow(videos: list[str], folder: Path, method: str | None, split: str) -> list[str]:
+def _videos_with_flow(
+    videos: list[str], root: Path, folder: Path, method: str | None, split: str
+) -> list[str]:
     """Skip training videos without flow: vvarga90/ssn-pytorch-optflow needs flow for only 45 of the 60."""
     found = [video for video in videos if any(folder.glob(archive_name(method or "*", video)))]
-    if 0 < len(found) < len(videos):
-        skipped = ", ".join(video for video in videos if video not in found)
-        logger.warning(
-            "skipped the videos of the %s split that have no flow in %s: %s", split, folder, skipped
-        )
+    skipped = [
+        each for each in videos if each not in found and any(Path(root).glob(f"DAVIS/JPEGImages/*/{each}"))
+    ]
+    if found and skipped:
+        text = "skipped the videos of the %s split that have no flow in %s: %s; estimate_optflow.py adds it"
+        logger.warning(text, split, folder, ", ".join(skipped))
     return found or videos
 
 

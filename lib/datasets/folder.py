@@ -219,7 +219,8 @@ def _report_lacking(
         text = "skipped %d images whose ground truth cannot be used: %s"
         logger.warning(text, len(problems), next(iter(problems.values())))
     if missing := [image for image in lacking if image not in problems]:
-        logger.warning("skipped %d images without ground truth, such as %s", len(missing), missing[0])
+        text = "skipped %d images without ground truth, such as %s; `label_places` can locate it"
+        logger.warning(text, len(missing), missing[0])
 
 
 def _list_files(root: Path) -> tuple[list[Path], list[Path], list[Path]]:

@@ -62,7 +62,7 @@ def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
         surveys = [_survey(dataset[idx]) for idx in indices]
         with_objects += [each for each in surveys if each.spixel_area < math.inf]
         if empty := [each.name for each in surveys if each.spixel_area == math.inf]:
-            text = "%d of %d checked images in %s have no object, such as %s"
+            text = "%d of %d checked images in %s have no object, such as %s; check their ground truth"
             logger.warning(text, len(empty), len(surveys), name, empty[0])
     scribbled = [each for each in with_objects if each.unlabeled is not None]
     is_sparse = len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(with_objects)

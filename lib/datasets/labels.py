@@ -220,7 +220,7 @@ def _assign_labels(
         logger.info("labels: %s", ", ".join(texts))
     unmatched = list(dict.fromkeys(claim.content.file for claim in claims if claim not in image_of))
     if found and unmatched and is_truth:
-        text = "skipped %d label files without a matching image, such as %s"
+        text = "skipped %d label files without a matching image, such as %s; name them after their images"
         logger.warning(text, len(unmatched), unmatched[0])
     return found
 

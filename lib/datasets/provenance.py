@@ -77,11 +77,10 @@ def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: File
         n_seen = sum(find_trained_images(path, dataset))
         if n_seen:
             text = "%s: %d of %d images belong to the data that %s was trained on; its scores are optimistic"
-            logger.warning(text, title, n_seen, len(dataset), name)
+            logger.warning(f"{text}, so evaluate it on other images", title, n_seen, len(dataset), name)
         if n_selecting := sum(find_selecting_images(path, dataset)):
-            logger.info(
-                "%s: %d of %d images selected %s in its validation", title, n_selecting, len(dataset), name
-            )
+            text = "%s: %d of %d images selected %s in its validation"
+            logger.info(text, title, n_selecting, len(dataset), name)
 
 
 def _image_keys(dataset: FileDataset) -> list[set[str]]:

@@ -74,7 +74,8 @@ def select_splits(dataset: FolderDataset, **splits_by_task: Collection[str]) -> 
         names = [f"the {split} split" if split else "no split folder" for split in wanted if split in splits]
         clauses.append(f"{task} uses the {len(subsets[-1])} images in {' and '.join(names)}")
         if TEST in wanted and task != "evaluation":
-            logger.warning("%s has only test images with ground truth, so %s uses them", dataset.root, task)
+            text = "%s has only test images with ground truth, so %s uses them; add train and val folders"
+            logger.warning(text, dataset.root, task)
     n_skipped = len(dataset) - sum(map(len, subsets))
     if n_skipped:
         clauses.append(f"{n_skipped} other images are skipped")
@@ -117,7 +118,10 @@ def separate(train_set: Any, val_set: Any, *, only_warns: bool = False) -> Split
             logger.warning(text, n_common, len(train_set), len(val_set))
         n_common = sum(_find_shared_scenes(train_set, val_set))
     if n_common:
-        text = "%d training images or their videos are also validated on, so the scores are optimistic"
+        text = (
+            "%d training images or their videos are also validated on, so the scores are optimistic; "
+            "annotate more scenes"
+        )
         logger.warning(text, n_common)
     return Split(train_set, val_set, is_disjoint=n_common == 0)
 

@@ -93,7 +93,7 @@ def _read_polygons(file: Path, _changed: int, crs: str | None, class_field: str 
     layers = dict(pyogrio.list_layers(source))  # Layers of the type "Unknown" may hold any shapes.
     names = [name for kind in ("Polygon", "Unknown") for name in layers if kind in str(layers[name])]
     if len(names) > 1:
-        text = "%s has the layers %s; using the first one with polygons"
+        text = "%s has the layers %s; using the first one with polygons; export another one to use it"
         log_once(logger, ("layers", file), text, file, ", ".join(names))
     for name in names:
         meta, feature_ids, shapes, columns = pyogrio.raw.read(source, layer=name, return_fids=True)

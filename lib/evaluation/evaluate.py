@@ -26,7 +26,7 @@ from lib.datasets.base import check_image, groups_of
 from lib.datasets.loaders import evaluation_loader, usable_workers
 from lib.evaluation.figures import write_curves, write_sheets
 from lib.evaluation.label_folders import compare_runs
-from lib.evaluation.methods import N_TRIES, Baseline, Method, Setting, list_runs, weight_files
+from lib.evaluation.methods import N_TRIES, Baseline, Method, Setting, display_names, list_runs, weight_files
 from lib.evaluation.record import (
     N_TIMED_IMAGES,
     EvaluationSet,
@@ -42,6 +42,7 @@ from lib.evaluation.tables import (
     error_column,
     group,
     markdown_table,
+    rename,
     side_by_side,
     summarize,
     to_rows,
@@ -134,7 +135,7 @@ def run_evaluation(
     iou = "mean_iou_foreground" if ignore_background and "mean_iou_foreground" in metrics else "mean_iou"
     names = [iou if name == "mean_iou" else name for name in names if name in metrics]
     shown = [ALL_METRICS[name] for name in dict.fromkeys(names) if name != "n_spixels"]
-    runs = list_runs(methods, n_spixels)
+    runs, titles = list_runs(methods, n_spixels), display_names(methods)
     score = partial(_score_remaining, metrics=metrics, done=done, n_workers=n_workers, out_dir=out_dir)
     rows: list[Row] = []
     summaries: list[Row] = []
@@ -156,9 +157,11 @@ def run_evaluation(
         comparisons += compared
         means = [row for row in summaries if row["dataset"] == each.name and not row["video"]]
         results[each.name] = means + compared
-        tables[each.name] = _printed_table(means, shown)
+        tables[each.name] = _printed_table(means, shown, titles)
         if compared:
-            tables[f"{each.name}. {COMPARISON_TITLE}"] = _printed_table(compared, shown, with_images=True)
+            tables[f"{each.name}. {COMPARISON_TITLE}"] = _printed_table(
+                compared, shown, titles, with_images=True
+            )
         lines += _summary_lines(each.name, means, iou) + difference_lines
     report_results(record, tables, lines, with_protocol=with_protocol)
     if out_dir and is_first_rank():
@@ -167,7 +170,8 @@ def run_evaluation(
         full_rows = [row for row in rows if row["requested"] is not None]
         for each in sets:
             if len(n_spixels) > 1:
-                write_curves(out_dir, each, [row for row in results[each.name] if row["requested"]], shown)
+                curves = rename((row for row in results[each.name] if row["requested"]), titles)
+                write_curves(out_dir, each, curves, shown)
             write_sheets(out_dir, each, methods, full_rows)
     return results
 
@@ -208,12 +212,14 @@ def _score_remaining(
     return to_rows(scored)
 
 
-def _printed_table(means: Sequence[Row], shown: Sequence[Metric], *, with_images: bool = False) -> str:
+def _printed_table(
+    means: Sequence[Row], shown: Sequence[Metric], titles: Mapping[str, str], *, with_images: bool = False
+) -> str:
     """Return the table of a dataset, which shows the position scale only if a method has several."""
     has_one_scale = len(group(means, ("method", "requested"))) == len(means)
     hidden = {"pos_scale": None} if has_one_scale else {}
     rows = side_by_side([{**run, **hidden} for run in means], {})
-    return markdown_table(rows, shown, with_images=with_images)
+    return markdown_table(rename(rows, titles), shown, with_images=with_images)
 
 
 def _difference_line(difference: Row, iou: str) -> str:

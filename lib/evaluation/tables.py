@@ -168,6 +168,14 @@ def side_by_side(runs: Sequence[Row], weights: Mapping[str, str]) -> list[Row]:
     return sorted(named, key=lambda run: run["requested"] or 0)  # Labels from files have no such number.
 
 
+def rename(rows: Iterable[Row], names: Mapping[str, str]) -> list[Row]:
+    """Return rows whose methods have their `display_names`, also in a difference such as "base - slic"."""
+    return [
+        {**row, "method": " - ".join(names.get(key, key) for key in row["method"].split(" - "))}
+        for row in rows
+    ]
+
+
 def markdown_table(rows: Sequence[Row], metrics: Iterable[Metric], *, with_images: bool = False) -> str:
     """Return a Markdown table of runs or curves, without empty columns.
 

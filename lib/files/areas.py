@@ -60,7 +60,8 @@ def read_pixel_areas(image: Path, shape: tuple[int, ...], corner: tuple[int, int
 
     place = read_place(image)
     if place.crs is None:
-        log_once(logger, "no CRS", "%s has no CRS, so its area on the ground is unknown", image)
+        text = "%s has no CRS, so its area on the ground is unknown; assign one in your GIS"
+        log_once(logger, "no CRS", text, image)
         return PixelAreas(place.pixel_area, "square map units")
     crs = CRS.from_wkt(place.crs)
     areas = PixelAreas(place.pixel_area, "square degrees" if crs.is_geographic else "square CRS units")

@@ -28,7 +28,7 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
     """Read an image file upright, or some of its bands. Pillow raises many kinds of errors."""
     with Image.open(path) as image:
         if getattr(image, "is_animated", False) and image.format not in ("PSD", "TIFF"):  # layers, and pages
-            text = "%s contains several images; only the first image of such files is read"
+            text = "%s contains several images; only the first image of such files is read; `video` reads all"
             log_once(logger, "several pictures", text, path)
         codec, _, _, layout = image.tile[0] if image.tile else ("", (), 0, "")  # such as "RGB;16B"
         try:

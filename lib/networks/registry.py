@@ -6,7 +6,9 @@ of the folder are imported when a name is looked up. docs/method.md has examples
 
 import copy
 import importlib
+import logging
 import pkgutil
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,6 +19,10 @@ from torch import Tensor, nn
 from lib.networks.layers import without_position
 from lib.preprocessing.network_input import Window
 from lib.runtime.errors import InputError
+from lib.runtime.importing import import_from_clone
+from lib.runtime.notices import log_once
+
+logger = logging.getLogger(__name__)
 
 Network = TypeVar("Network", bound=Callable[..., nn.Module])
 
@@ -56,11 +62,17 @@ def build_fusion_network(model: nn.Module, n_descriptors: int) -> nn.Module:
 
 
 def _look_up(registry: dict[str, Any], name: str, parameter: str) -> Callable[..., nn.Module]:
+    advice = "a new one needs a file in lib/networks"
     for module in pkgutil.iter_modules([str(Path(__file__).parent)]):
-        importlib.import_module(f"{__package__}.{module.name}")
+        if f"{__package__}.{module.name}" not in sys.modules:
+            import_from_clone()  # A file that a user adds to an installed package has short names too.
+            try:
+                importlib.import_module(f"{__package__}.{module.name}")
+            except (Exception, SystemExit) as error:  # The file of a user must not stop other models.
+                advice = f"lib/networks/{module.name}.py cannot be imported ({type(error).__name__}: {error})"
+                log_once(logger, advice, "%s; correct or remove it", advice)
     if name not in registry:
-        names = ", ".join(sorted(registry))
-        text = f"must be one of {names}, got {name!r}; a new one needs a file in lib/networks"
+        text = f"must be one of {', '.join(sorted(registry))}, got {name!r}; {advice}"
         raise InputError(text, parameter=parameter)
     return registry[name]
 

@@ -20,24 +20,40 @@ from types import CodeType, ModuleType
 from typing import Any
 
 PACKAGE = "ssn_superpixels"
-# The modules of the package besides `lib`. `segment` is the command `ssn-superpixels`.
-MODULES = ("model", "inference_base_model", "inference_optflow_composite_model", "segment")
+SCRIPTS = (
+    *("segment", "inference_base_model", "inference_optflow_composite_model", "classify_superpixels"),
+    *("train_base_model", "train_optflow_composite_model", "train_contours", "choose_settings"),
+    *("eval_base_model", "eval_optflow_composite_model", "estimate_optflow", "export_model", "demo_app"),
+)
 
 _ROOT = Path(__file__).resolve().parents[2]
-# Imports from these modules, also in examples of docstrings, and of `lib` itself.
-_IMPORT = re.compile(rf"^(\s*(?:>>> )?from )(?=(?:lib|{'|'.join(MODULES)})(?:\.\w+)* import )", re.MULTILINE)
-_IMPORT_LIB = re.compile(r"^( *)(?=import lib$)", re.MULTILINE)
+_SHORT = rf"(?:lib|model|demo|{'|'.join(SCRIPTS)})(?:\.\w+)*"
+_START = r"(?:^|[;:])[ \t]*(?:>>> )?"  # of a statement, also in the examples of docstrings
+_FROM = re.compile(rf"(?m){_START}from +(?={_SHORT}[\s\\]+import\b)|import_module\(['\"](?={_SHORT}['\"])")
+_IMPORT = re.compile(rf"(?m)({_START})import +((?:[\w. ]+, *)*{_SHORT}\b[\w., ]*)")
 
 
 def prefix_imports(source: str) -> str:
     """Put the name of the package in front of the short names that a module imports."""
-    source = _IMPORT.sub(rf"\1{PACKAGE}.", source)
-    return _IMPORT_LIB.sub(rf"\1from {PACKAGE} ", source)
+    source = _FROM.sub(rf"\g<0>{PACKAGE}.", source)
+    return _IMPORT.sub(lambda match: match[1] + "; ".join(map(_import_one, match[2].split(","))), source)
+
+
+def _import_one(clause: str) -> str:
+    """Return the statements for one clause of an import, such as "lib.slic" or "model as m"."""
+    name, *alias = clause.split()
+    if not re.fullmatch(_SHORT, name):
+        return f"import {clause}"
+    statement, binding = f"import {PACKAGE}.{clause.strip()}", f"from {PACKAGE} import {name.split('.')[0]}"
+    if alias:
+        return statement
+    return f"{statement}; {binding}" if "." in name else binding
 
 
 def import_from_clone() -> None:
     """Apply `prefix_imports` to all modules of the package that are imported from now on."""
-    sys.meta_path.insert(0, _PrefixingFinder())
+    if not any(isinstance(finder, _PrefixingFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _PrefixingFinder())
 
 
 def alias_short_names() -> None:
@@ -90,7 +106,7 @@ class _AliasFinder(MetaPathFinder, Loader):
 
 
 def _rename_bytecode(path: str) -> str:
-    return re.sub(r"\.pyc$", ".prefixed.pyc", path)
+    return re.sub(r"\.pyc$", ".package.pyc", path)
 
 
 def _is_our_model(spec: ModuleSpec | None) -> bool:

@@ -145,7 +145,10 @@ def _is_unseen(val_set: Any, inherited: Sequence[str]) -> bool:
     """Return False, and warn, if the initial or the resumed checkpoint was trained on validation images."""
     n_seen = count_seen_files(val_set, inherited) if isinstance(val_set, FileDataset) else 0
     if n_seen:
-        text = "the weights were already trained on %d validation images, so the scores are optimistic"
+        text = (
+            "the weights were already trained on %d validation images, so the scores are optimistic; "
+            "give new images with `val_data_root`"
+        )
         logger.warning(text, n_seen)
     return n_seen == 0
 

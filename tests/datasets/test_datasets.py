@@ -228,3 +228,11 @@ def test_a_single_image_trains_and_validates(tmp_path, caplog):
     Image.fromarray(labels.astype(np.uint8)).save(tmp_path / "a.png")
     assert [len(part) for part in separate(*hold_out(FolderDataset(tmp_path), "auto"))[:2]] == [1, 1]
     assert "the scores are optimistic" in caplog.text
+
+
+def test_the_splits_of_davis_2016_have_only_its_videos(tmp_path):
+    (lists := tmp_path / "DAVIS/ImageSets/480p").mkdir(parents=True)
+    (lists / "val.txt").write_text("/JPEGImages/480p/camel/00000.jpg /Annotations/480p/camel/00000.png")
+    assert read_split("test", root=tmp_path) == ["camel"]
+    lists.with_name("2017").mkdir()
+    assert len(read_split("test", root=tmp_path)) == 30
