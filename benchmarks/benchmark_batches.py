@@ -104,7 +104,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, float]]:
     for name, settings in ROWS.items():
         with one_thread():
             results[name] = measure(samples, args.n_rounds, **settings)
-        print(f"{name}:", ", ".join(f"{key} {value:.3g}" for key, value in results[name].items()), flush=True)
+        print(f"{name}:", ", ".join(f"{key} {value:.4g}" for key, value in results[name].items()), flush=True)
     return results
 
 

@@ -3,7 +3,7 @@
 Each run reads a tiled TIFF file and writes a label TIFF, in a new process. Our runs also write the overlay.
 The baseline is scikit-image's SLIC on the same tiles, each segmented on its own. `seams` is the largest
 fraction of boundary pixels in a row or a column, relative to the 99th percentile of all rows or columns. The
-edges between the images of the mosaic do not count. This needs Linux, rasterio, and 6 GB of disk space.
+edges between the images of the mosaic do not count. This needs Linux, rasterio, and 3 GB of disk space.
 """
 
 import math
@@ -28,10 +28,11 @@ from lib.datasets.bsds import BSDSDataset
 from lib.files.gdal import import_rasterio
 from lib.files.images import ImageReader, read_image, read_image_shape
 from lib.runtime.memory import keep_freed_memory
+from lib.runtime.threads import one_thread
 from lib.segmenter import count_superpixels
 from lib.tiles.grid import Tile, plan_tiles
 
-EXAMPLES = ("%(prog)s --bsds_root BSR", "%(prog)s --bsds_root BSR --megapixels 100 --workers 1 2 4")
+EXAMPLES = ("%(prog)s --bsds_root BSR", "%(prog)s --bsds_root BSR --megapixels 25 --workers 1 2 4")
 
 SPIXEL_SIZE, SLIC_COMPACTNESS = 28, 20
 EDGE = 12  # pixels on each side of the edge between two images, which do not count as a seam
@@ -68,6 +69,14 @@ def run_ours(image: Path, labels: Path, n_workers: int) -> None:
     segment.main(
         [str(image), f"--spixel_size={SPIXEL_SIZE}", f"--batchsize={n_workers}", "--device=cpu", *outputs]
     )
+
+
+def run_untiled(image: Path, labels: Path, n_workers: int) -> None:
+    """Segment the image as a whole, which gives the score of a result without seams."""
+    outputs = [f"--save_labels={labels}", f"--out={labels.with_name('overlay.tif')}"]
+    n_spixels = count_superpixels(SPIXEL_SIZE, read_image_shape(image))
+    with one_thread():
+        segment.main([str(image), f"--nspix={n_spixels}", "--device=cpu", *outputs])
 
 
 def run_slic(image: Path, labels: Path, n_workers: int) -> None:
@@ -124,7 +133,7 @@ def build_parser() -> cli.Parser:
         "--megapixels",
         type=positive_float,
         nargs="+",
-        default=[100, 900],
+        default=[25, 400],
         help="generate mosaics of these sizes",
     )
     parser.add_argument(
@@ -138,7 +147,7 @@ def build_parser() -> cli.Parser:
 
 
 def main(argv: Sequence[str] | None = None) -> list[Result]:
-    """Print a row for each run, and return the rows. SLIC runs only on the first mosaic."""
+    """Print a row for each run, and return the rows. The references run only on the first mosaic."""
     args = build_parser().parse_args(argv)
     import_rasterio()
     images = [read_image(file) for file in BSDSDataset(args.bsds_root, "test").image_files]
@@ -152,6 +161,7 @@ def main(argv: Sequence[str] | None = None) -> list[Result]:
         if not results:
             runs = [
                 *(("fast", run_ours, count) for count in args.workers),
+                ("fast, untiled", run_untiled, 1),
                 ("SLIC", run_slic, args.workers[-1]),
             ]
         with tempfile.TemporaryDirectory() as folder, rasterio.Env(GDAL_CACHEMAX=2**26):

@@ -35,7 +35,6 @@ FOREIGN_OPTIONS = {
     *(
         "--ablations",
         "--control",
-        "--reference",
         "--binary_masks",
         "--folder",
         "--images",
@@ -43,6 +42,7 @@ FOREIGN_OPTIONS = {
         "--masks",
         "--methods",
         "--n_rounds",
+        "--instances",
     ),
 }
 

@@ -37,11 +37,8 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
             "another `out_dir`"
         )
     weights, with_extra = args.out_dir / "best_model.pth", training.model.n_extra_channels > 0
-    masks = (
-        "; for masks and counts, run classify_superpixels.py; for superpixels"
-        if args.recipe == "adapt"
-        else ""
-    )
+    is_adapted = getattr(args, "recipe", None) == "adapt"
+    masks = "; for masks and counts, run classify_superpixels.py; for superpixels" if is_adapted else ""
     if not training.gains:
         command = inference_command(args, training, weights, with_extra=with_extra)
         return f"the gain of {weights} is unknown, because the run has no validation score{masks}: {command}"

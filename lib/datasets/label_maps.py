@@ -120,8 +120,8 @@ def _describe_labels(file: Path, labels: np.ndarray) -> Objects:
         has_palette = False  # An adaptive palette puts the black background last, and has arbitrary indices.
     if len(set(colors.values())) < len(colors):  # The palette is only a placeholder.
         colors = {}
-    names = {} if class_file != file else read_color_names(file)
-    classes = {number: names.get(color, color) for number, color in colors.items()} if names else {}
+    of_colors = {} if class_file != file else read_color_names(file)
+    classes = {number: of_colors.get(color, color) for number, color in colors.items()} if of_colors else {}
     return Objects(labels, classes, are_instances=False, colors=colors, has_values=has_palette or not colors)
 
 

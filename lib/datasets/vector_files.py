@@ -111,15 +111,11 @@ def _read_polygons(file: Path, _changed: int, crs: str | None, class_field: str 
             fields = {
                 key: _to_list(values[is_polygon]) for key, values in zip(meta["fields"], columns, strict=True)
             }
-            numbers, chosen = (
-                _number_features(file, feature_ids)[is_polygon],
-                choose_classes(fields, class_field, file),
-            )
-            classes = {0: 0} | {
-                number: chosen.get(idx, OBJECT) for idx, number in enumerate(numbers.tolist())
-            }
+            numbers = _number_features(file, feature_ids)[is_polygon]
+            chosen = choose_classes(fields, class_field, file)
+            classes = {number: chosen.get(idx, OBJECT) for idx, number in enumerate(numbers.tolist())}
             frames, is_object = _find_frames(file, polygons, fields)
-            return _Layer(shapely.STRtree(polygons[is_object]), numbers[is_object], classes, frames)
+            return _Layer(shapely.STRtree(polygons[is_object]), numbers[is_object], {0: 0} | classes, frames)
     raise InputError("has no polygon layer")
 
 
@@ -141,10 +137,8 @@ def _find_frames(
     Such a frame is an object only if it has a class. The names of QuPath's helper classes end in an asterisk.
     """
     kinds = fields.get("objectType") or fields.get("object_type") or len(polygons) * [""]
-    is_cell, is_object = (
-        np.array([kind in ("cell", "detection") for kind in kinds]),
-        np.ones(len(kinds), bool),
-    )
+    is_cell = np.array([kind in ("cell", "detection") for kind in kinds])
+    is_object = np.ones(len(kinds), bool)
     others, centers = np.flatnonzero(~is_cell), shapely.STRtree(shapely.centroid(polygons[is_cell]))
     frames = others[np.unique(centers.query(polygons[others], predicate="contains")[0])]
     for idx in frames:

@@ -55,7 +55,7 @@ class LabelFolder:
         if file.suffix.lower() == ".csv":
             labels = _read_csv(file)
         else:
-            labels = np.ma.getdata(LabelMapFile(file).read(shape, image_file))
+            labels = np.ma.getdata(LabelMapFile(file).read(shape, image_file).labels)
         if labels.shape != shape:
             text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(shape)}"
             raise InputError(f"{file} {text}")

@@ -165,7 +165,7 @@ def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
 
 def check_header(path: Path, shape: tuple[int, int] | None = None) -> None:
     """Refuse a size that fits neither the file, nor the memory, nor the image (H, W) that it belongs to."""
-    (height, width), _ = read_header(path)
+    (height, width), _ = (tiff if is_tiff(path) else pillow).read_header(path)  # The caller names errors.
     if (n_pixels := height * width) > _HARMLESS_PIXELS:
         stated = f"{path} states {size_text((height, width))} pixels"
         if n_pixels > _MAX_PIXELS_PER_BYTE * path.stat().st_size and path.suffix.lower() in _PLAIN_SUFFIXES:

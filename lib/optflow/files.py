@@ -195,8 +195,8 @@ def _read_array(path: Path) -> np.ndarray:
 
 def _read_kitti(path: Path) -> np.ndarray:
     """Read dx and dy in 64ths of a pixel with an offset of 2**15; the third channel marks valid pixels."""
-    check_header(path)
     with named_errors(path, "KITTI flow file"):
+        check_header(path)
         channels = read_wide_colors(path) if _is_flow_file(path) else None
     if channels is None or channels.shape[2] != 3:
         advice = "a color visualization cannot be converted back to flow"

@@ -55,7 +55,7 @@ def _find_reductions(array: da.Array, graph: dict[Any, Any]) -> list[Any]:
     """Return the last tasks on which opposite sides of an array both depend, such as its maximum."""
     opposites = [{(axis, 0), (axis, array.numblocks[axis] - 1)} for axis in (0, 1)]
     opposites = [pair for pair in opposites if len(pair) == 2] or opposites
-    users = defaultdict(set)  # the rows and columns of chunks that need each task
+    users: dict[Any, set] = defaultdict(set)  # the rows and columns of chunks that need each task
     for idx in np.ndindex(array.numblocks):
         users[array.name, *idx] = set(enumerate(idx[:2]))
     reductions = []

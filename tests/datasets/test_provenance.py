@@ -43,11 +43,11 @@ def test_every_pretrained_model_has_its_training_data_listed():
     assert provenance._PRETRAINED_ON.keys() == SHIPPED_WEIGHTS.keys()
 
 
-@pytest.mark.parametrize(("split", "warned"), [("train", ["base", "paper"]), ("val", ["base"]), ("test", [])])
+@pytest.mark.parametrize(("split", "warned"), [("train", ["fast", "best"]), ("val", ["fast"]), ("test", [])])
 def test_pretrained_models_on_bsds(bsds_root, split, warned, caplog):
     argv = [f"--bsds_root={bsds_root}", f"--bsds_split={split}", "--limit=1", "--nspix=12", "--metrics=asa"]
     eval_base_model.main([*argv, "--nworkers=0", "--compare", "paper=base", "grid"])
-    assert re.findall(r"that (\w+) was trained on", caplog.text) == warned
+    assert re.findall(r"(\w+)_model\.pth was trained on", caplog.text) == warned
 
 
 def test_pretrained_flow_model_on_davis(davis_root, count_seen):

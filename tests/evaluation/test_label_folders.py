@@ -55,7 +55,7 @@ def test_paired_difference_at_the_count_of_each_image(argv, suffix, bsds_root, b
     sizes = {row["method"]: (row["images"], row["n_spixels"]) for row in rows}
     assert sizes == {"base": (4, 30), "theirs": (3, 9), "base@theirs": (3, 9), "base - theirs": (3, 0)}
     assert f"base - theirs: ASA {mean:+.4f} ± {error:.4f} (3 images" in caplog.messages[-1]
-    assert re.search(rf"\| base - theirs .* {mean:.4f} \| {error:.4f} \|", caplog.text)
+    assert re.search(rf"\| \S+ - theirs .* {mean:.4f} \| {error:.4f} \|", caplog.text)
 
 
 def test_results_are_written_and_resumed(argv, capsys):
@@ -105,7 +105,7 @@ def test_pretrained_models_by_name(argv, caplog):
     argv += ["--limit=1", "--compare", "base", "small", "mine=small"]
     (rows,) = eval_base_model.main(argv).values()
     assert list(dict.fromkeys(row["method"] for row in rows)) == ["base", "pretrained_base", "small", "mine"]
-    assert re.search(r"pretrained_base: weights of \S*best_model.pth", caplog.text)
+    assert re.search(r"best_model.pth, under the key pretrained_base", caplog.text)
 
 
 def test_object_iou_has_a_standard_error_over_videos(davis_root, caplog):

@@ -43,13 +43,13 @@ def test_several_methods_side_by_side(base_argv, base_weights, tmp_path, caplog)
     assert (record["sha256"], record["n_iter"]) == (file_sha256(other), 2)  # the file says 3
 
 
-def test_each_method_has_one_name(base_argv, tmp_path, caplog):
+def test_the_table_names_the_model_and_the_files_keep_its_key(base_argv, tmp_path, caplog):
     caplog.set_level("INFO")
     argv = ["--base_model_weights=small", "--compare=grid", "--nspix=24", "--metrics=asa"]
     eval_base_model.main([*base_argv, *argv, f"--out_dir={tmp_path / 'o'}"])
     assert re.findall(r"BSDS500 test, (\w+): ASA", caplog.text) == ["base", "grid"]
-    for text in (caplog.text, (tmp_path / "o/summary.md").read_text()):
-        assert set(re.findall(r"^\| (\w+) ", text, re.MULTILINE)) == {"method", "base", "grid"}
+    for text, name in ((caplog.text, "small"), ((tmp_path / "o/summary.md").read_text(), "base")):
+        assert set(re.findall(r"^\| (\w+) ", text, re.MULTILINE)) == {"method", name, "grid"}
 
 
 @pytest.mark.parametrize("newer", [{"tiny_fraction", "rim_fraction"}, {"rim_fraction"}], ids=len)
@@ -75,11 +75,11 @@ def test_weights_are_named_and_those_of_a_training_are_not_forgotten(
     (tmp_path / "log/best_model.pth").write_bytes(base_weights.read_bytes())
     warning = "log/best_model.pth, from a training run, is not evaluated"
     eval_base_model.main([*base_argv, "--nspix=24", "--metrics=asa"])
-    assert "base: weights of base.pth" in caplog.text
+    assert "evaluating base.pth" in caplog.text
     assert warning in caplog.text
     caplog.clear()
     eval_base_model.main([*base_argv, "--nspix=24", "--base_model_weights=log/best_model.pth"])
-    assert "base: weights of log/best_model.pth" in caplog.text
+    assert "evaluating log/best_model.pth" in caplog.text
     assert warning not in caplog.text
 
 
@@ -111,13 +111,13 @@ def test_composite_beside_its_base(
     (rows,) = eval_optflow_composite_model.main([*argv, *written]).values()
     assert (tmp_path / "o/pictures/davis_both_extremes_composite.png").exists()
     assert {row["method"]: row["images"] for row in rows} == {"training_free": 2, "base": 2, "composite": 2}
-    assert re.findall(r"^\| (\w+) +\| +24 ", caplog.text, re.MULTILINE) == [
+    assert re.findall(r"(\w+)(?:\.pth)? +\| +24 ", caplog.text, re.MULTILINE) == [
         "base",
         "training_free",
         "composite",
     ]
     assert re.findall(r"both.txt, (\w+): ASA", caplog.text)[-2:] == ["base", "composite"]
-    assert f"composite: weights of {composite_weights}" in caplog.text
+    assert f"evaluating {composite_weights}, under the key composite" in caplog.text
     error = fails_with(eval_optflow_composite_model.main, [*argv, "--eval_on_davis=False"], capsys)
     assert "no dataset to evaluate" in error
 

@@ -136,38 +136,38 @@ def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, cap
     caplog.set_level(logging.INFO)
     photos, log = tmp_path / "photos", tmp_path / "tuned"
     photos.mkdir()
-    for idx in range(8):
+    for idx, name in enumerate("abcdefgh"):  # With numbers, such similar images would be a time-lapse.
         image_rgb, labels = make_quadrants(seed=idx)
-        Image.fromarray(image_rgb).save(photos / f"{idx}.jpg")
-        Image.fromarray(labels.astype(np.uint8)).save(photos / f"{idx}.png")
+        Image.fromarray(image_rgb).save(photos / f"{name}.jpg")
+        Image.fromarray(labels.astype(np.uint8)).save(photos / f"{name}.png")
     options = [*SHORT, *NARROW, "--hold_out=3", "--resume=auto", "--lr=1e-9"]
     start = {"init_weights": run_folder / "best_model.pth", "data_root": photos, "out_dir": log}
     scores = []
-    for n_steps, removed in ((1, "0"), (1, "1"), (2, "2")):
+    for n_steps, removed in ((1, "a"), (1, "b"), (2, "c")):
         caplog.clear()
         scores.append(train(train_base_model, *options, f"--train_iter={n_steps}", **start).best_score)
         held_out = read_checkpoint(log / "last_model.pth")["validation_images"]
-        assert held_out == (["0", "3", "6"] if not scores[1:] else ["3", "6"])
+        assert held_out == (["a", "d", "g"] if not scores[1:] else ["d", "g"])
         assert f"on {len(held_out)} held-out images" in caplog.text
         last_line = caplog.messages[-1]
-        assert last_line.startswith("nothing was trained" if removed == "1" else f"use {log}/best_model.pth")
-        assert "segment.py" in last_line or removed == "1"
+        assert last_line.startswith("nothing was trained" if removed == "b" else f"use {log}/best_model.pth")
+        assert "segment.py" in last_line or removed == "b"
         for file in photos.glob(f"{removed}.*"):
             file.unlink()
     assert min(scores) > 0
     assert "validation_images" not in read_checkpoint(log / "best_model.pth")
 
     others = shutil.copytree(photos, tmp_path / "others")  # with the same names
-    Image.fromarray(make_quadrants(seed=99)[0]).save(others / "4.jpg")
+    Image.fromarray(make_quadrants(seed=99)[0]).save(others / "e.jpg")
     with pytest.raises(InputError, match="contains a run on other images; choose another"):
         train(train_base_model, *options, "--train_iter=2", **{**start, "data_root": others})
 
     (photos / "later").mkdir()  # with names that were there before
-    for file in photos.glob("[45].*"):
+    for file in photos.glob("[ef].*"):
         shutil.copy(file, photos / "later")
     (log / "best_model.pth").unlink()
     assert train(train_base_model, *options, "--train_iter=2", **start).best_score > 0
-    assert read_checkpoint(log / "last_model.pth")["validation_images"] == ["3", "6"]
+    assert read_checkpoint(log / "last_model.pth")["validation_images"] == ["d", "g"]
     assert (log / "best_model.pth").exists()
 
 
