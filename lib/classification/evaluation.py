@@ -134,4 +134,6 @@ def _report(scores: Scores, subject: str) -> None:
         text = "count of %s on the same images: %d predicted, %d annotated, F1 %.3f"
         logger.log(RESULT, text, name, *matches[1:], f1_score(matches))
         if f1_score(matches) < _MIN_USEFUL_F1:
-            logger.warning("few objects of %s match the annotated ones; use areas instead of counts", name)
+            logger.warning(
+                "%s: few predicted objects match annotated ones; use areas instead of counts", name
+            )

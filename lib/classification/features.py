@@ -29,7 +29,7 @@ from lib.superpixels import Superpixels
 logger = logging.getLogger(__name__)
 
 # Peak memory per pixel of the image, per pixel after downsampling, and per superpixel
-_IMAGE_BYTES, _DOWNSAMPLED_BYTES, _SPIXEL_BYTES = 40, 300, 12_000
+_IMAGE_BYTES, _DOWNSAMPLED_BYTES, _SPIXEL_BYTES = 60, 300, 12_000
 
 
 class DescribedImage(NamedTuple):

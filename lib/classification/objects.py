@@ -37,7 +37,7 @@ def find_objects(mask: np.ndarray, boundaries: np.ndarray, rule: CountingRule) -
     boxes = [] if rule.prominence == NO_SPLIT else ndimage.find_objects(objects)
     for number, box in enumerate(boxes, start=1):
         box = tuple(slice(max(side.start - 2, 0), side.stop + 2) for side in box)
-        parts = _split(objects[box] == number, boundaries[box] / 255, rule.prominence)
+        parts = _split(objects[box] == number, boundaries[box], rule.prominence)
         np.copyto(objects[box], n_objects + parts - 1, where=parts > 1)  # The first part keeps its number.
         n_objects += int(parts.max()) - 1
     is_kept = np.bincount(objects.ravel()) >= rule.min_area
@@ -48,8 +48,8 @@ def find_objects(mask: np.ndarray, boundaries: np.ndarray, rule: CountingRule) -
 
 def _split(inside: np.ndarray, boundaries: np.ndarray, prominence: float) -> np.ndarray:
     """Split a component with a watershed, along the boundary map and where it is narrow."""
-    distance = ndimage.gaussian_filter(ndimage.distance_transform_edt(inside), 1)
-    height = _DISTANCE_WEIGHT * np.log1p(distance) - boundaries
+    distance = ndimage.gaussian_filter(ndimage.distance_transform_edt(inside), 1, output=np.float32)
+    height = _DISTANCE_WEIGHT * np.log1p(distance) - boundaries / np.float32(255)
     height = np.where(inside, height - height.min() + 2 * prominence, 0)
     cross = ndimage.generate_binary_structure(2, 1)
     leveled = reconstruction(np.maximum(height - prominence, 0), height, footprint=cross)
