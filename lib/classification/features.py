@@ -65,10 +65,11 @@ class FeatureReader:
     def __call__(self, file: Path, extra: Any = None) -> DescribedImage:
         with stop_flag.raises_at_once():
             inputs = read_inputs(Sources(file, self.reader, extra=extra), with_bands=True)
-            picture = replace(self.segmenter.prepare(inputs), mask=inputs.valid)
+            if inputs.valid is not None and not inputs.valid.any():
+                raise InputError(f"{file} has only transparent or nodata pixels")
+            # Transparent pixels are masked, because a white margin would create objects along its edge.
+            picture = self.segmenter.prepare(replace(inputs, mask=inputs.valid))
             opacity = inputs.image.opacity
-            if picture.n_inside == 0:
-                raise InputError(f"{file} has only transparent pixels")
             if opacity is not None and np.mean((opacity > 0) & (opacity < 1)) > 0.5:
                 text = "%s is translucent; if its alpha channel is a band, give `bands` 1 2 3 `extra_bands` 4"
                 log_once(logger, "translucent", text, file)

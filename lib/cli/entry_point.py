@@ -68,10 +68,8 @@ def with_options(message: str) -> str:
 
 def runs_as_package() -> bool:
     """Return True if scripts are run as modules of the installed package, and not as files of a clone."""
-    return (
-        getattr(sys.modules["__main__"], "__package__", None) == PACKAGE
-        or not (REPO_ROOT / f"{PACKAGE}.py").exists()
-    )
+    is_clone = (REPO_ROOT / f"{PACKAGE}.py").exists()
+    return not is_clone or getattr(sys.modules["__main__"], "__package__", None) == PACKAGE
 
 
 def with_commands(text: str) -> str:
@@ -164,9 +162,8 @@ class Parser(argparse.ArgumentParser):
         return with_commands(formatter.format_help())
 
     def error(self, message: str) -> NoReturn:
-        self.exit(
-            2, f"{self.prog}: error: {with_commands(_in_one_line(message))}\n" if is_first_rank() else None
-        )
+        line = with_commands(_in_one_line(message))
+        self.exit(2, f"{self.prog}: error: {line}\n" if is_first_rank() else None)
 
 
 class _ShowAllOptions(argparse.Action):

@@ -139,9 +139,10 @@ def _accepts(parser: Parser, action: argparse.Action, value: Any) -> bool:
     values = value if isinstance(value, list) and action.nargs in ("+", "*", 2) else [value]
     if isinstance(action.default, str) and action.type is None and not isinstance(value, str):
         return False
+    may_move = action.dest in (*MOVABLE, *_DAVIS_FOLDERS)
     try:
         for each in values if value != action.default else ():
-            if not (isinstance(each, str) and Path(each).is_absolute()):  # A file may have moved.
+            if not (isinstance(each, str) and (may_move or Path(each).is_absolute())):
                 parser._check_value(action, parser._get_value(action, str(each)))
     except argparse.ArgumentError:
         return False

@@ -54,11 +54,8 @@ class Stack(NamedTuple):
         starts = np.searchsorted(graph.parts, np.arange(self.n_images + 1)).tolist()
         first_edges = np.searchsorted(graph.edges[0], starts).tolist()
         for idx in range(self.n_images):
-            rows, regions, edges = (
-                self.rows(idx),
-                slice(*starts[idx : idx + 2]),
-                slice(*first_edges[idx : idx + 2]),
-            )
+            rows = self.rows(idx)
+            regions, edges = slice(*starts[idx : idx + 2]), slice(*first_edges[idx : idx + 2])
             own = graph._replace(
                 leaves=graph.leaves[rows] - regions.start,
                 sizes=graph.sizes[regions],

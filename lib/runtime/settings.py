@@ -23,6 +23,8 @@ def check_settings(values: Mapping[str, Any], types: Mapping[str, Any], file: ob
         lowest = _LOWEST.get(name, 0)
         if name not in values or has_type(values[name], kind, lowest):
             continue
+        if name.startswith(("min_", "max_")) and has_type(values[name], float) and values[name] > 0:
+            continue  # A limit may be infinite.
         if file is not None:
             raise InputError(f"{file} is damaged: its entry {name} cannot be {values[name]!r:.60}")
         noun = "a whole number" if has_type(values[name], float, lowest) else "a number"

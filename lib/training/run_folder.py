@@ -136,9 +136,8 @@ def read_log(path: Path) -> list[dict[str, float | None]]:
     entries = []
     for line in lines:
         with suppress(ValueError):
-            if has_type(entry := json.loads(line), dict[str, float | None]) and has_type(
-                entry.get("step"), int
-            ):
+            entry = json.loads(line)
+            if has_type(entry, dict[str, float | None]) and has_type(entry.get("step"), int):
                 entries.append(entry)
     if len(entries) < len(lines):
         logger.warning("%s has %d damaged lines, which are skipped", path, len(lines) - len(entries))

@@ -31,7 +31,7 @@ def test_invalid_pixels_never_reach_the_networks(tmp_path_factory, seed, dtype, 
     colors, depth = rng.integers(1, brightest, (*SHAPE, 3), dtype), rng.random(SHAPE, np.float32)
     rows, cols = np.indices(SHAPE)
     is_valid, mask = cols >= rng.integers(1, 24), rows >= rng.integers(1, 20)
-    whole, masked = [], []
+    whole, masked, classified = [], [], []
     for filling in (0, white):
         root = tmp_path_factory.mktemp("inputs")
         colors[~is_valid], depth[~is_valid] = filling, 1000.0 * filling
@@ -55,10 +55,11 @@ def test_invalid_pixels_never_reach_the_networks(tmp_path_factory, seed, dtype, 
         masked.append(segmenter.prepare(other, mask=mask, extra=np.where(mask, depth, filling)))
         with patch.object(segmenter, "encode", wraps=segmenter.encode) as encode:
             FeatureReader(segmenter, 8, DEFAULT_READER)(root / "a.tif", dataset.extras[0])
-        whole.append(encode.call_args.args[0])
+        classified += [encode.call_args.args[0], segmenter.prepare(array, mask=is_valid, extra=depth)]
 
         np.testing.assert_array_equal(dataset[0].image_rgb, whole[0].array)
         np.testing.assert_array_equal(dataset[0].extra, whole[0].extra)
         np.testing.assert_array_equal(dataset[0].annotations[0] != VOID, is_valid)
     assert_same(whole)
     assert_same(masked)
+    assert_same(classified if has_alpha else classified + whole)  # The classifier masks transparent pixels.
