@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.ndimage import gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
-from skimage.segmentation import find_boundaries
+from skimage.segmentation import clear_border, find_boundaries
 
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.preprocessing.resampling import fill_holes
@@ -32,7 +32,7 @@ _MAX_SCRIBBLE_AREA, _MAX_SCRIBBLE_WIDTH = 0.2, 0.06
 _MIN_EDGE_RATIO = 1.1
 _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin objects also look like scribbles
 # A wide shape is a sample of its surroundings if its outline avoids edges, or if its colors differ from those
-# around it by less than this many standard deviations. Coarse masks of roads have 0.24 to 0.57.
+# around it by less than this many standard deviations.
 _AVOIDING_RATIO, _MAX_SAMPLE_CONTRAST = 0.85, 0.2
 
 
@@ -122,6 +122,9 @@ def _are_samples(is_object: np.ndarray, is_background: np.ndarray, channels: np.
     is_wide = maximum_filter(minimum_filter(is_object, max_width + 1), max_width + 1)
     if is_object.mean() <= _MAX_SCRIBBLE_AREA and 2 * is_wide.sum() <= is_object.sum():
         return True
+    # Coarse masks of roads ignore edges too. Unlike samples, nearly all of them run out of the image.
+    if 10 * clear_border(is_object).sum() < is_object.sum():
+        return False
     inside, outside = (channels[is_around & side].mean(axis=0) for side in (is_object, is_background))
     is_alike = np.abs(inside - outside) <= _MAX_SAMPLE_CONTRAST * channels[is_around].std(axis=0)
     return bool(is_alike.all() or on_outline < _AVOIDING_RATIO * nearby)

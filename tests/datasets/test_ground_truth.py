@@ -6,7 +6,9 @@ from PIL import Image
 from skimage.segmentation import find_boundaries
 
 from helpers import make_quadrants
+from lib.datasets.base import SegmentedImage
 from lib.datasets.folder import FolderDataset
+from lib.datasets.ground_truth import survey_objects
 from lib.runtime.errors import InputError
 
 IMAGE, SEGMENTS = make_quadrants()
@@ -50,3 +52,13 @@ def test_field_of_view_is_ground_truth_only_if_it_is_named(tmp_path):
         FolderDataset(write_dataset(tmp_path, IMAGE, disk))
     (image,) = FolderDataset(tmp_path, label_places=["masks"])
     np.testing.assert_array_equal(image.annotations[0], disk)
+
+
+@pytest.mark.parametrize(("columns", "is_sparse"), [(slice(30, 70), True), (slice(None), False)])
+def test_a_coarse_road_is_not_a_sample_polygon(columns, is_sparse):
+    image_rgb, labels = (
+        np.random.default_rng(0).integers(0, 256, (100, 100, 3), np.uint8),
+        np.zeros((100, 100), int),
+    )
+    labels[35:65, columns] = 1
+    assert survey_objects({"data": [SegmentedImage("a", image_rgb, [labels])]})[1] == is_sparse
