@@ -3,7 +3,7 @@
 Each run reads a tiled TIFF file and writes a label TIFF, in a new process. Our runs also write the overlay.
 The baseline is scikit-image's SLIC on the same tiles, each segmented on its own. `seams` is the largest
 fraction of boundary pixels in a row or a column, relative to the 99th percentile of all rows or columns. The
-edges between the images of the mosaic do not count. This needs Linux, rasterio, and 3 GB of disk space.
+edges between the images of the mosaic do not count. This needs Linux, rasterio, and 1 GB of disk space.
 """
 
 import math
@@ -133,7 +133,7 @@ def build_parser() -> cli.Parser:
         "--megapixels",
         type=positive_float,
         nargs="+",
-        default=[25, 400],
+        default=[25, 100],
         help="generate mosaics of these sizes",
     )
     parser.add_argument(

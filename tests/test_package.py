@@ -202,7 +202,7 @@ def test_a_faulty_network_file_stops_no_other_model(site, tmp_path):
     )
     run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
     assert "imported" in run.stdout
-    assert run.stderr.startswith("warning: lib/networks/broken.py cannot be imported (SyntaxError")
+    assert "warning: lib/networks/broken.py cannot be imported (SyntaxError" in run.stdout
 
 
 def test_a_segmenter_that_version_1_11_pickled_works():

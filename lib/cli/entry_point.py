@@ -199,8 +199,8 @@ class _HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescrip
 class _OutputHandler(logging.StreamHandler):
     """Log to standard output, above progress bars; if that fails, end the program without a traceback.
 
-    Warnings and errors are marked as such, and go to standard error. Messages name options in place of
-    parameters, and a quiet run omits information.
+    Warnings and errors are marked as such. They stay on this stream, where programs expect them. Messages
+    name options in place of parameters, and a quiet run omits information.
     """
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -210,9 +210,8 @@ class _OutputHandler(logging.StreamHandler):
             return
         message = with_options(record.getMessage()).encode("utf-8", "backslashreplace")
         record.msg, record.args = message.decode(), None  # names of files may be no UTF-8
-        self.stream = sys.stdout
         if record.levelno >= logging.WARNING:
-            self.stream, record.msg = sys.stderr, f"{record.levelname.lower()}: {record.msg}"
+            record.msg = f"{record.levelname.lower()}: {record.msg}"
         with tqdm.external_write_mode():
             super().emit(record)
 

@@ -7,6 +7,7 @@ import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -93,8 +94,7 @@ def read_by_gdal(
         file = import_rasterio().open(path, driver="GTiff")
     except OSError as error:
         if "missing codec" in str(error):
-            text = "GDAL lacks the codec of %s, so tifffile reads it, and any georeference is ignored"
-            log_once(logger, "no codec", text, path)
+            _warn_of_missing_codec()
         return None
     with file:
         has_place = georeference_of(file).has_place
@@ -108,6 +108,13 @@ def read_by_gdal(
             stored = read_colors(file, bands, window)
         orientation = None if has_place else tags.valueof(ORIENTATION_TAG)
         return stored._replace(pixels=turn(stored.pixels, orientation))
+
+
+@cache
+def _warn_of_missing_codec() -> None:
+    """Warn once of a limit of the installation. Python's own record is reset whenever filters change."""
+    text = "GDAL lacks the codec of a TIFF file, so any georeference is ignored; use Deflate to keep it"
+    warnings.warn(text, stacklevel=2)
 
 
 def read_pages(path: Path, pages: Sequence[int], window: Region) -> np.ndarray:
