@@ -20,6 +20,7 @@ from lib.classification.label_values import (
 from lib.datasets.class_names import Key
 from lib.datasets.folder import FolderDataset
 from lib.datasets.labels import split_annotations
+from lib.datasets.vector_files import VectorFile
 from lib.files.images import read_image_shape
 from lib.postprocessing.connectivity import label_of_regions
 from lib.runtime.defaults import VOID
@@ -91,7 +92,8 @@ def find_classes(
     for of_image, image, label_files in zip(legends, dataset.image_files, dataset.label_files, strict=True):
         image_rgb = dataset.read(image, label_files).image_rgb
         for label in split_annotations(dataset.labels[image])[0]:
-            objects = label.read(image_rgb.shape[:2], image, class_field)
+            has_fields = isinstance(label, VectorFile) or getattr(label, "fields", None)
+            objects = label.read(image_rgb.shape[:2], image, class_field if has_fields else None)
             present = np.unique(np.ma.compressed(objects.labels)).tolist()
             stated = objects.classes or ({} if objects.has_values else objects.colors)
             keys = {number: stated.get(number, number) for number in present}

@@ -21,9 +21,12 @@ OBJECT = "object"  # the class of objects that have none
 NO_FIELD = "none"  # As `class_field`, it skips the search for classes, which training does not need.
 
 _CLASS_WORD = re.compile(r"(?i)class|categor|label")
+# A field with such a word holds a measurement, a remark or a style, unless its name ends as in "area_class".
 _OTHER_WORD = re.compile(
-    r"(?i)area|leng|perim|pixels|date|time|note|comment|descr|author|colou?r|fill|stroke"
+    r"\b(area|leng|perim|pixels|date|time|note|comment|descr|author|colou?r|fill|stroke)"
 )
+_CLASS_ENDINGS = ("class", "category", "label", "type")
+_QUPATH_TYPES = {"annotation", "cell", "detection", "tile"}
 _MAX_SINGLE_NAMES = 12  # More names that each occur once are those of objects.
 
 
@@ -44,13 +47,19 @@ def choose_classes(
 
     Raises an InputError that lists the fields if `class_field` is missing, or is needed to choose.
     """
+    if class_field == NO_FIELD:
+        return {}
     columns = {name: [to_key(value) for value in values] for name, values in fields.items()}
     names = _find_class_fields(columns) if class_field is None else [class_field]
-    if not names or class_field == NO_FIELD:
+    advice = f"set `class_field` to one of {', '.join([*columns, NO_FIELD])}"
+    if not names:
+        if columns and not _is_from_qupath(columns):
+            text = "no field of %s seems to hold classes, so all its shapes form one class; %s"
+            log_once(logger, "no class field", text, file, advice)
         return {}
     if len(names) > 1 or names[0] not in columns:
         problem = f"has no field {class_field}" if class_field else "has several fields that may hold classes"
-        raise InputError(f"{file} {problem}; set `class_field` to one of {', '.join([*columns, NO_FIELD])}")
+        raise InputError(f"{file} {problem}; {advice}")
     text = "the classes come from the field %s of %s; `class_field` selects another"
     log_once(logger, ("class field", names[0]), text, names[0], file, level=logging.INFO)
     # The value 0 is reserved for the pixels outside all shapes.
@@ -71,26 +80,42 @@ def to_key(value: Any) -> Key | None:
     return None
 
 
+def _is_from_qupath(columns: Mapping[str, Sequence[Key | None]]) -> bool:
+    return not _QUPATH_TYPES.isdisjoint(columns.get("objectType") or columns.get("object_type") or ())
+
+
 def _find_class_fields(columns: Mapping[str, Sequence[Key | None]]) -> list[str]:
-    """Return the fields that may hold the classes."""
-    if columns.keys() & {"objectType", "object_type", "classification"}:  # QuPath
-        return ["classification"] if "classification" in columns else []
-    ranks = {}
-    for name, values in columns.items():
-        distinct = set(values) - {None}
-        is_named = _CLASS_WORD.search(name) is not None
-        repeats = 1 < len(distinct) < len(values) - values.count(None)
-        has_words = not any(re.search(r"\d", str(each)) for each in distinct)
-        is_short_list = has_words and 0 < len(distinct) <= _MAX_SINGLE_NAMES
-        is_plain = is_named and len(distinct) > 0 and (has_words or len(distinct) <= _MAX_SINGLE_NAMES)
-        if (repeats or is_short_list or is_plain) and not _OTHER_WORD.search(name):
-            ranks[name] = 2 if is_named else int(len(distinct) > 1)
-    by_partition = {}  # Of a code and a name that say the same, the name is kept.
-    for name in sorted(ranks, key=lambda name: any(isinstance(each, str) for each in columns[name])):
-        partition = tuple(map(list(dict.fromkeys(columns[name])).index, columns[name]))
-        if ranks[name] == max(ranks.values()) or (partition in by_partition and any(partition)):
+    """Return the fields that may hold the classes. Of a code and a name that agree, the name is kept."""
+    if "classification" in columns:
+        return ["classification"]
+    if _is_from_qupath(columns):
+        return []
+    ranks = {name: rank for name, values in columns.items() if (rank := _rank_field(name, values))}
+    codes_first = sorted(ranks, key=lambda name: any(isinstance(each, str) for each in columns[name]))
+    by_partition = {}
+    for name in codes_first:
+        numbers = {value: idx for idx, value in enumerate(dict.fromkeys(columns[name]))}
+        partition = tuple(numbers[value] for value in columns[name])
+        replaces_code = partition in by_partition and len(numbers) > 1
+        if ranks[name] == max(ranks.values()) or replaces_code:
             by_partition[partition] = name
     return list(by_partition.values())
+
+
+def _rank_field(name: str, values: Sequence[Key | None]) -> int:
+    """Return how plainly a field holds classes, from 0 (not at all) to 3 (its name says so)."""
+    words = re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    distinct = set(values) - {None}
+    if not distinct or (_OTHER_WORD.search(words) and not words.endswith(_CLASS_ENDINGS)):
+        return 0
+    repeats = 1 < len(distinct) < len(values) - values.count(None)
+    has_words = not any(re.search(r"\d", str(each)) for each in distinct)
+    are_few = len(distinct) <= _MAX_SINGLE_NAMES
+    if _CLASS_WORD.search(name) and (repeats or has_words or are_few):
+        return 3
+    if repeats or (has_words and are_few):
+        return 2 if len(distinct) > 1 else 1
+    return 0
 
 
 def read_yolo_names(file: Path) -> dict[Key, str]:

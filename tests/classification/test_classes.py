@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from skimage.measure import label
 
 from helpers import import_rasterio, write_geotiff
 from lib.classification.classes import find_classes
@@ -83,6 +84,11 @@ def write_colors(folder, listing, line):
     save(listing, "\n".join(line.format(name, *color) for name, color in zip(NAMES, COLORS, strict=True)))
 
 
+def write_cvat_objects():
+    write_colors("SegmentationClass", "labelmap.txt", "{0}:{1},{2},{3}::")
+    save("SegmentationObject/a.png", np.uint8(label(CLASSES)))
+
+
 def write_via():
     box = {"name": "rect", "width": 16, "height": 14}
     regions = [
@@ -142,6 +148,7 @@ FORMATS = {
     "YOLO with classes.txt": [write_yolo, "labels/classes.txt", "water\nroad\nforest\n"],
     "CVAT": [write_cvat],
     "CVAT masks": [write_colors, "SegmentationClass", "labelmap.txt", "{0}:{1},{2},{3}::"],
+    "CVAT masks with objects": [write_cvat_objects],
     "CamVid": [write_colors, "defaultannot", "label_colors.txt", "{1} {2} {3} {0}"],
     "VIA": [write_via],
     "Supervisely": [write_supervisely],
@@ -173,6 +180,27 @@ def test_an_ambiguous_file_lists_its_fields():
         with pytest.raises(InputError, match=r"a\.geojson.*class_field.*cover, owner"):
             read_classes(["{name}.geojson"], **options)
     assert read_classes(["{name}.geojson"], class_field="owner").names == ["background", "A", "B"]
+
+
+@pytest.mark.parametrize("field", ["object_type", "area_class", "landfill"])
+def test_the_only_field_with_names_holds_the_classes(field):
+    pytest.importorskip("pyogrio")
+    save_features([feature(points, **{field: name}, area=224) for name, points in SHAPES])
+    assert read_classes().names == NAMES
+
+
+def test_unused_fields_are_named(caplog):
+    pytest.importorskip("pyogrio")
+    save_features([feature(points, zone=f"Z{idx}") for idx, (_, points) in enumerate(SHAPES)])
+    assert read_classes().names == ["background", "object"]
+    assert "`class_field` to one of zone" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["CVAT masks", "YOLO with a list"])
+def test_files_without_fields_ignore_the_class_field(name):
+    write, *arguments = FORMATS[name]
+    write(*arguments)
+    assert read_classes(class_field="none").names == NAMES
 
 
 def test_an_annotation_around_cells_is_a_frame():
