@@ -144,7 +144,7 @@ def keep_resumed_models(args: argparse.Namespace) -> None:
         description = earlier.get(method, {})
         path = pretrained.get(description.get("weights", ""))
         is_unset = name in args and getattr(args, name) is None
-        if is_unset and path and lib.file_sha256(path) == description["sha256"]:
+        if is_unset and path and lib.file_sha256(path) == description.get("sha256"):
             setattr(args, name, path)
 
 

@@ -120,11 +120,8 @@ def read_focus(
     """
     brightest = None
     for label in labels:
-        values = (
-            _read_map(label.file, image)
-            if isinstance(label, LabelMapFile)
-            else label.read(size, image).labels > 0
-        )
+        is_map = isinstance(label, LabelMapFile)
+        values = _read_map(label.file, size, image) if is_map else label.read(size, image).labels > 0
         if values.shape != size:
             text = f"is {size_text(values.shape)}, but the image is {size_text(size)}"
             raise InputError(f"{label.file} {text}", parameter="focus")
@@ -144,9 +141,9 @@ def read_focus(
     return None
 
 
-def _read_map(file: Path, image: Path | None) -> np.ndarray:
+def _read_map(file: Path, size: tuple[int, int], image: Path | None) -> np.ndarray:
     """Read the brightness of a picture, or the values of an array, (H, W), at least 0."""
     is_array = file.suffix.lower() == ".npy"
-    values = np.nan_to_num(read_values(file)).mean(axis=2) if is_array else read_brightness(file)
+    values = np.nan_to_num(read_values(file)).mean(axis=2) if is_array else read_brightness(file, size)
     values = values.clip(0)
     return values if image is None else lay_over(image, values, file)

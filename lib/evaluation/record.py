@@ -20,7 +20,7 @@ from lib.files.atomic import name_failed_write, prepare_out_dir
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 from lib.runtime.ranks import is_first_rank
-from lib.runtime.settings import check_settings
+from lib.runtime.settings import check_settings, has_type
 from lib.slic import check_n_spixels
 
 logger = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ def open_results(
         *lines, _ = text.split("\n")  # A crash may have truncated the last line.
         with suppress(ValueError):
             entries = [json.loads(line) for line in lines]
-            if all(isinstance(entry, dict) and "dataset" in entry for entry in entries):
+            if all(map(_is_journal_line, entries)):
                 write_text(journal, "".join(f"{line}\n" for line in lines))
                 return earlier, entries
         raise InputError(f"must be set to start again: {journal} is damaged", parameter="overwrite")
@@ -156,6 +156,15 @@ def open_results(
             path.unlink()
     write_text(out_dir / RECORD, json.dumps(record, indent=2) + "\n")
     return record, []
+
+
+def _is_journal_line(entry: Any) -> bool:
+    match entry:
+        case {"dataset": str(), "seconds": seconds}:
+            return has_type(seconds, list[float | None])
+        case {"dataset": str(), "image": str(), "scores": [*runs]}:
+            return all(isinstance(run, dict) and run.keys() >= {"run", "spixels", "pairs"} for run in runs)
+    return False
 
 
 def read_record(out_dir: Path) -> dict[str, Any]:

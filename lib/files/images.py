@@ -104,9 +104,10 @@ def read_mask(path: Path, window: Region | None = None, *, image: Path | None = 
     return is_inside if image is None else lay_over(image, is_inside, path)
 
 
-def read_brightness(path: Path) -> np.ndarray:
+def read_brightness(path: Path, shape: tuple[int, int] | None = None) -> np.ndarray:
     """Read how bright each pixel of an image is, (H, W), 0 where it is transparent or has no data."""
     with named_errors(path, "image"):
+        check_header(path, shape)
         colors, opacity, _ = _read_marks(path)
         return colors.mean(axis=2) * opacity
 

@@ -20,12 +20,12 @@ from scipy.io import savemat
 
 import eval_base_model
 import inference_base_model
+import segment
 import train_base_model
 from helpers import fails_with, make_quadrants
 from lib.datasets.bsds import BSDSDataset
 from lib.files import hdf5
 from lib.files.weights import read_checkpoint, save_checkpoint
-from lib.optflow.files import _read_kitti
 from lib.runtime.errors import InputError, RunError
 from ssn_superpixels import Segmenter
 
@@ -106,7 +106,7 @@ def test_a_damaged_model_starts_no_run(base_weights, written_bsds, tmp_path, cap
     save_checkpoint(read_checkpoint(base_weights), path)
     change(path, keys, value)
     argv = [f"--bsds_root={written_bsds}", f"--init_weights={path}", f"--out_dir={tmp_path / 'log'}"]
-    error = fails_with(train_base_model.main, argv, capsys)
+    error = fails_with(train_base_model.main, [*argv, "--train_iter=1"], capsys)
     assert path.name in error
     assert keys[-1] in error
     assert not (tmp_path / "log").exists()
@@ -130,7 +130,14 @@ def test_damaged_log_lines_are_skipped(finished, tmp_path, caplog):
 
 
 @pytest.mark.parametrize(
-    ("name", "text"), [("run.json", "[1]"), ("run.json", '{"data": 1}'), ("scores.jsonl", "[1]\n")]
+    ("name", "text"),
+    [
+        ("run.json", "[1]"),
+        ("run.json", '{"data": 1}'),
+        ("scores.jsonl", "[1]\n"),
+        ("scores.jsonl", '{"dataset": "BSDS500 test", "image": "a"}\n'),
+        ("scores.jsonl", '{"dataset": "BSDS500 test", "seconds": 1}\n'),
+    ],
 )
 def test_a_damaged_evaluation_is_not_resumed(written_bsds, tmp_path, capsys, name, text):
     argv = [f"--bsds_root={written_bsds}", "--base_model_weights=none", "--nspix=6", f"--out_dir={tmp_path}"]
@@ -152,7 +159,7 @@ def write_oversized(path, side, layout=(8, 0), n_bytes=0):
     )
 
 
-@pytest.mark.parametrize("option", ["mask", "within", "extra"])
+@pytest.mark.parametrize("option", ["mask", "within", "focus", "extra"])
 @pytest.mark.parametrize(("side", "n_bytes"), [(100_000, 0), (20_000, 10**6)])
 def test_an_oversized_header_is_not_decoded(image, tmp_path, capsys, option, side, n_bytes):
     write_oversized(tmp_path / "huge.png", side, n_bytes=n_bytes)
@@ -160,11 +167,9 @@ def test_an_oversized_header_is_not_decoded(image, tmp_path, capsys, option, sid
     assert f"huge.png states {side}x{side} pixels" in error
 
 
-def test_an_oversized_flow_file_is_not_decoded(tmp_path, monkeypatch):
-    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", None)  # as in the scripts
+def test_an_oversized_flow_file_is_not_decoded(image, tmp_path, capsys):
     write_oversized(tmp_path / "flow.png", 100_000, layout=(16, 2))
-    with pytest.raises(InputError, match=r"flow\.png states 100000x100000"):
-        _read_kitti(tmp_path / "flow.png")
+    assert "flow.png states 100000x100000" in fails_with(segment.main, [image, "--flow=flow.png"], capsys)
 
 
 @pytest.mark.parametrize("label", [math.nan, 2**40, 1.5])
