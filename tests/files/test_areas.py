@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import tifffile
 
+import segment
 from helpers import import_rasterio, write_geotiff
 from lib.files.areas import read_pixel_areas
 
@@ -46,3 +47,12 @@ def test_only_a_calibration_gives_micrometers(tmp_path, options, expected):
     row = measure(tmp_path / "a.tif")
     assert (row["area"], row["area_unit"]) == (5000, "pixels")
     assert row.get("area_um2") == pytest.approx(expected)
+
+
+def test_the_polygons_of_superpixels_have_the_calibrated_area(tmp_path, monkeypatch):
+    pyogrio = pytest.importorskip("pyogrio")
+    monkeypatch.chdir(tmp_path)
+    tifffile.imwrite("a.tif", PIXELS, ome=True, metadata=OME)
+    segment.main(["a.tif", "--nspix=6", "--save_outlines=a.gpkg"])
+    *_, (areas,) = pyogrio.raw.read("a.gpkg", columns=["area_um2"])
+    assert areas.sum() == pytest.approx(625)

@@ -3,6 +3,7 @@
 import csv
 import json
 import logging
+import re
 from pathlib import Path
 
 import numpy as np
@@ -249,7 +250,6 @@ def test_touching_sample_cells_are_split_only_if_they_were_annotated_so(monkeypa
 
 
 def test_all_outputs_describe_the_same_objects():
-    pytest.importorskip("shapely")
     annotate(0, form="labelme")
     image = draw_cells(9)[0]
     Image.fromarray(image).save("others/a.png")
@@ -272,6 +272,42 @@ def test_all_outputs_describe_the_same_objects():
     with Image.open("classes/masks/a.png") as file:
         assert file.mode == "P"
         np.testing.assert_array_equal(file, mask)
+
+
+@pytest.mark.parametrize("form", ["values", "scribbles"])
+def test_only_complete_labels_set_the_smallest_object(caplog, form):
+    annotate(0, form=form)
+    image, cells, _ = draw_cells(0)
+    Image.fromarray(image).save("others/a.png")
+    with caplog.at_level(logging.INFO):
+        classify(*(["--ignore_label=0"] if form == "scribbles" else []))
+    expected = np.median([np.sum(cells == 2), np.sum(cells == 4)]) / 20 if form == "values" else 0
+    assert float(re.findall(r"specks below (\S+)", caplog.text)[-1]) == pytest.approx(expected, abs=0.06)
+
+
+def test_a_class_that_superpixels_cannot_represent_is_reported(caplog):
+    for seed in range(2):
+        image, _, classes = draw_cells(seed)
+        classes[36, ::8] = 3
+        Image.fromarray(image).save(f"annotated/{'ab'[seed]}.tif")
+        Image.fromarray(classes).save(f"annotated/{'ab'[seed]}.png")
+    Image.fromarray(image).save("others/a.png")
+    with caplog.at_level(logging.INFO):
+        classify()
+    assert "class 3: 24 pixels in 24 objects" in caplog.text
+    assert "count of class 1 on the same images: 4 predicted, 4 annotated, F1 1.000" in caplog.text
+    assert re.findall(r"class (\d) wins almost no superpixel", caplog.text) == ["3"]
+    assert re.findall(r"class (\d): .* use areas instead of counts", caplog.text) == ["3"]
+
+
+def test_the_ground_truth_is_never_overwritten():
+    annotate(0)
+    Path("annotated/masks").mkdir()
+    before = Path("annotated/image_a.png").rename("annotated/masks/image_a.png").read_bytes()
+    Image.fromarray(draw_cells(1)[0]).save("others/image_a.png")
+    with pytest.raises(InputError, match="ground truth"):
+        classify("--out_dir=annotated")
+    assert Path("annotated/masks/image_a.png").read_bytes() == before
 
 
 def test_gray_may_join_rgb_but_other_bands_are_named(caplog):
