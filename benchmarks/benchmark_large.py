@@ -3,7 +3,8 @@
 Each run reads a tiled TIFF file and writes a label TIFF, in a new process. Our runs also write the overlay.
 The baseline is scikit-image's SLIC on the same tiles, each segmented on its own. `seams` is the largest
 fraction of boundary pixels in a row or a column, relative to the 99th percentile of all rows or columns. The
-edges between the images of the mosaic do not count. This needs Linux, rasterio, and 1 GB of disk space.
+edges between the images of the mosaic do not count. This needs Linux, rasterio, 6 GB of disk space, and
+8 GB of memory for the untiled reference.
 """
 
 import math
@@ -32,7 +33,7 @@ from lib.runtime.threads import one_thread
 from lib.segmenter import count_superpixels
 from lib.tiles.grid import Tile, plan_tiles
 
-EXAMPLES = ("%(prog)s --bsds_root BSR", "%(prog)s --bsds_root BSR --megapixels 25 --workers 1 2 4")
+EXAMPLES = ("%(prog)s --bsds_root BSR", "%(prog)s --bsds_root BSR --megapixels 100 --workers 1 2 4")
 
 SPIXEL_SIZE, SLIC_COMPACTNESS = 28, 20
 EDGE = 12  # pixels on each side of the edge between two images, which do not count as a seam
@@ -133,7 +134,7 @@ def build_parser() -> cli.Parser:
         "--megapixels",
         type=positive_float,
         nargs="+",
-        default=[25, 100],
+        default=[100, 900],
         help="generate mosaics of these sizes",
     )
     parser.add_argument(

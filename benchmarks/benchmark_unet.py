@@ -83,11 +83,9 @@ def evaluate(network: UNet, samples: Sequence[SegmentedImage]) -> tuple[float, n
     """Return the foreground IoU, and the sum of `match_objects`."""
     n_shared, n_either, matches = 0, 0, np.zeros(3, int)
     for sample in samples:
-        predicted, truth = (
-            network(as_batch(sample.image_rgb))[0].softmax(dim=0).numpy(),
-            sample.annotations[0],
-        )
-        mask, (seeds, _) = predicted[BACKGROUND] < 0.5, ndimage.label(predicted[INTERIOR] > 0.5)
+        predicted = network(as_batch(sample.image_rgb))[0].softmax(dim=0).numpy()
+        mask, truth = predicted[BACKGROUND] < 0.5, sample.annotations[0]
+        seeds, _ = ndimage.label(predicted[INTERIOR] > 0.5)
         seeds[np.bincount(seeds.ravel())[seeds] < MIN_SEED_AREA] = 0
         matches += match_objects(watershed(-predicted[INTERIOR], seeds, mask=mask), truth)
         n_shared, n_either = n_shared + np.sum(mask & (truth > 0)), n_either + np.sum(mask | (truth > 0))

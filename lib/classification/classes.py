@@ -17,6 +17,7 @@ from lib.classification.label_values import (
     interpret_values,
     unify_palettes,
 )
+from lib.datasets.annotation_files import lay_on_top
 from lib.datasets.class_names import Key
 from lib.datasets.folder import FolderDataset
 from lib.datasets.labels import split_annotations
@@ -58,7 +59,9 @@ class Classes:
         """Read the first annotation of an image. Where its files overlap, the smaller object is on top."""
         image = self.dataset.image_files[idx]
         size, files = read_image_shape(image), split_annotations(self.dataset.labels[image])[0]
-        objects, areas, class_of = np.zeros(size, np.int32), np.full(size, np.inf, np.float32), [VOID]
+        objects = np.zeros(size, np.int32)
+        areas = np.full(size, np.inf, np.float32)  # of the topmost object at each pixel
+        class_of = [VOID]  # the class of each number in `objects`
         for file, legend in zip(files, self.legends[idx], strict=True):
             labels = file.read(size, image).labels
             known = np.array(list(legend.keys), np.int64)
@@ -73,8 +76,8 @@ class Classes:
                 numbers = components
             n_pixels = np.bincount(numbers.ravel(), minlength=len(indices))
             sizes = np.where(np.isin(indices, self.foreground), n_pixels, np.inf)
-            is_top = (numbers > 0) & (sizes[numbers] <= areas)
-            objects[is_top], areas[is_top] = len(class_of) + numbers[is_top], sizes[numbers[is_top]]
+            pixels = np.nonzero(numbers)
+            lay_on_top(objects, areas, pixels, len(class_of) + numbers[pixels], sizes[numbers[pixels]])
             class_of += indices.tolist()
         return Truth(np.array(class_of, np.int32)[objects], objects)
 

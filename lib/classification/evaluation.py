@@ -61,19 +61,19 @@ def fit_and_evaluate(
     is_scored = is_unseen & ~np.isin(scenes, scenes[is_fitted])
     if is_scored.any():
         pairs = [(classifier, each) for each in compress(examples, is_scored)]
-        kind, scores = "test images", _score(fit, pairs)
+        scores, subject = _score(fit, pairs), f"{is_scored.sum()} test images"
     elif is_unseen.any() and len(set(scenes[is_fitted])) > 1:
         is_scored = is_unseen & is_fitted
         folds = _fit_folds(fit, fitted, scenes[is_fitted], np.unique(scenes[is_scored]))
-        kind, scores = "cross-validated images", _score(fit, folds)
+        scores, subject = _score(fit, folds), f"{is_scored.sum()} cross-validated images"
     elif is_unseen.any() and len(fitted) == 1 and min(map(len, fitted[0].areas)) > 1:
-        is_scored, kind, scores = is_fitted, "", _score_regions(fitted[0], classes)
+        is_scored, n_regions = is_fitted, sum(map(len, fitted[0].areas))
+        scores, subject = _score_regions(fitted[0], classes), f"{n_regions} held-out polygons or strokes"
     else:
         logger.log(RESULT, "no IoU or F1 score, because nothing can be held out; annotate more images")
         return classifier, Scores({}, {})
 
-    n_regions = sum(map(len, fitted[0].areas))
-    _report(scores, f"{is_scored.sum()} {kind}" if kind else f"{n_regions} held-out polygons or strokes")
+    _report(scores, subject)
     if any(each.is_sparse for each in compress(examples, is_scored)):
         logger.log(RESULT, "the labels are sparse, so the IoU covers only the labeled pixels")
     if n_selecting := np.sum(is_scored & find_selecting_images(checkpoint, dataset)):

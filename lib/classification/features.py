@@ -96,7 +96,8 @@ class FeatureReader:
     def _check_bands(self, file: Path, n_bands: int, n_extra: int) -> None:
         found = "1 or 3 bands" if n_bands == 3 else f"{n_bands} bands"
         found += f" and {n_extra} extra channels" if n_extra else ""
-        self._first = first, expected = self._first or (file, found)
+        self._first = self._first or (file, found)
+        first, expected = self._first
         if found != expected:
             raise InputError(
                 f"{file} has {found}, but {first} has {expected}; all images need the same bands"

@@ -70,26 +70,21 @@ class Fitter:
         counts = np.concatenate([each.counts for each in examples])
         separated = [] if self.is_sparse else self.classes.with_instances
         needs_trials = bool(separated) and not any(each.trials for each in examples)
-        forest, rules = fit_forest(features, counts, out_of_bag=needs_trials), {}
-        for idx in self.classes.foreground:
-            areas = np.concatenate([each.areas[idx] for each in examples])
-            min_area = 0 if self.is_sparse or not areas.size else SPECK_FRACTION * float(np.median(areas))
-            rules[idx] = CountingRule(
-                min_area=min_area if self.min_object_area is None else self.min_object_area
-            )
+        forest = fit_forest(features, counts, out_of_bag=needs_trials)
+        rules = {idx: CountingRule(min_area=self._min_area(examples, idx)) for idx in self.classes.foreground}
         if needs_trials:
-            ends = np.cumsum([len(each.counts) for each in examples])
-            predictions = np.split(predict_out_of_bag(forest, features, counts), ends)
-            annotated = [idx for idx, each in enumerate(examples) if each.counts[:, separated].any()]
-            for idx in annotated[:: len(annotated) // _N_TUNING_IMAGES + 1]:
-                examples[idx].trials = {
-                    each: _try_splits(examples[idx], predictions[idx], each, rules[each])
-                    for each in separated
-                }
+            predicted = predict_out_of_bag(forest, features, counts)
+            _add_trials(examples, predicted, {idx: rules[idx] for idx in separated})
         for idx in separated:
             if trials := [each.trials[idx] for each in examples if each.trials]:
                 rules[idx] = rules[idx]._replace(prominence=choose_prominence(np.sum(trials, axis=0)))
         return Classifier(forest, rules)
+
+    def _min_area(self, examples: Sequence[Example], class_idx: int) -> float:
+        if self.min_object_area is not None:
+            return self.min_object_area
+        areas = np.concatenate([each.areas[class_idx] for each in examples])
+        return 0 if self.is_sparse or not areas.size else SPECK_FRACTION * float(np.median(areas))
 
 
 def read_examples(reader: FeatureReader, classes: Classes) -> list[Example]:
@@ -98,15 +93,13 @@ def read_examples(reader: FeatureReader, classes: Classes) -> list[Example]:
     for idx in tqdm(range(len(dataset)), "annotated", unit="image", disable=hides_progress()):
         image = reader(dataset.image_files[idx], dataset.extras[idx] if dataset.extras else None)
         labels, truth = image.regions.labels, classes.read(idx)
-        is_unlabeled = (truth.classes == VOID) & (labels != OUTSIDE)
         truth.classes[labels == OUTSIDE] = VOID
-        outlines = find_boundaries(truth.classes) & np.isin(truth.classes, classes.foreground)
-        ends_in_void = 2 * np.sum(outlines & find_boundaries(is_unlabeled)) > outlines.sum()
-        is_sparse = ends_in_void and is_unlabeled.sum() > _MIN_SPARSE_VOID * image.regions.sizes.sum()
+        counts = count_classes(labels, truth.classes, n_classes)
         sizes = (np.bincount(truth.objects[truth.classes == each]) for each in range(n_classes))
-        maps = pickle.dumps((labels, image.boundaries, truth))
-        counts, areas = count_classes(labels, truth.classes, n_classes), [each[each > 0] for each in sizes]
-        examples.append(Example(image.features, counts, areas, bool(is_sparse), zlib.compress(maps, 1)))
+        areas = [each[each > 0] for each in sizes]
+        is_sparse = _is_sparse(truth, labels != OUTSIDE, classes.foreground)
+        maps = zlib.compress(pickle.dumps((labels, image.boundaries, truth)), level=1)
+        examples.append(Example(image.features, counts, areas, is_sparse, maps))
     return examples
 
 
@@ -121,10 +114,27 @@ def report_classes(classes: Classes, examples: Sequence[Example]) -> None:
         logger.info("%s: %d pixels in %d %s are annotated", name, n_pixels, n_objects, noun)
         if confusions[idx, idx] <= _MIN_WON_FRACTION * n_pixels:
             text = (
-                "the class %s wins almost no superpixel in its annotated images; lower `spixel_size`, or "
+                "%s wins almost no superpixel in its annotated images; lower `spixel_size`, or "
                 "give `ignore_label` 0 if the pixels around it are unlabeled"
             )
             logger.warning(text, name)
+
+
+def _is_sparse(truth: Truth, is_valid: np.ndarray, foreground: list[int]) -> bool:
+    """Return True if much of an image is void, and most outlines of its objects end there."""
+    is_unlabeled = (truth.classes == VOID) & is_valid
+    outlines = find_boundaries(truth.classes) & np.isin(truth.classes, foreground)
+    ends_in_void = 2 * np.sum(outlines & find_boundaries(is_unlabeled)) > outlines.sum()
+    return bool(ends_in_void and is_unlabeled.sum() > _MIN_SPARSE_VOID * is_valid.sum())
+
+
+def _add_trials(examples: Sequence[Example], predicted: np.ndarray, rules: dict[int, CountingRule]) -> None:
+    """Set the `trials` of some evenly spaced examples, given the predicted classes of all superpixels."""
+    predictions = np.split(predicted, np.cumsum([len(each.counts) for each in examples]))
+    annotated = [idx for idx, each in enumerate(examples) if each.counts[:, list(rules)].any()]
+    for idx in annotated[:: len(annotated) // _N_TUNING_IMAGES + 1]:
+        example, classes = examples[idx], predictions[idx]
+        example.trials = {each: _try_splits(example, classes, each, rule) for each, rule in rules.items()}
 
 
 def _try_splits(example: Example, predicted: np.ndarray, idx: int, rule: CountingRule) -> np.ndarray:

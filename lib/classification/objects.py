@@ -71,7 +71,8 @@ def match_objects(predicted: np.ndarray, annotated: np.ndarray) -> np.ndarray:
         (np.ones(in_both.sum()), (ours[in_both], theirs[in_both])), (len(sizes), len(true_sizes))
     )
     shared.sum_duplicates()
-    is_match = is_counted[shared.row] & (3 * shared.data > sizes[shared.row] + true_sizes[shared.col])
+    unions = sizes[shared.row] + true_sizes[shared.col] - shared.data
+    is_match = is_counted[shared.row] & (shared.data / unions > 0.5)
     return np.array([is_match.sum(), is_counted[1:].sum(), np.count_nonzero(true_sizes[1:])])
 
 
