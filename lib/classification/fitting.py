@@ -28,12 +28,14 @@ from lib.runtime.notices import hides_progress
 
 logger = logging.getLogger(__name__)
 
-_N_TUNING_IMAGES, _TUNING_RADIUS = 16, 1024  # These limit the images and pixels that tune the splitting.
+# Each fold tunes the splitting on at most this many crops, and on about this many pixels in all.
+_N_TUNING_CROPS, _N_TUNING_PIXELS = 16, 16_000_000
+_TUNING_RADIUS = 1024  # half the side of a crop, in pixels
 _MIN_WON_FRACTION = 0.15  # of the pixels of a class, in superpixels that it fills most
 _MIN_SPARSE_VOID = 0.15  # fraction of an image; the void bands around complete objects cover less
 
 
-@dataclass(eq=False)
+@dataclass(frozen=True, eq=False)
 class Example:
     """The superpixels of an annotated image."""
 
@@ -42,7 +44,6 @@ class Example:
     areas: list[np.ndarray]  # for each class, the pixels in each annotated object
     is_sparse: bool  # True if its labels are islands among void pixels
     _maps: bytes  # compressed, so that a large dataset fits into memory
-    trials: dict[int, np.ndarray] | None = None  # for each class, `match_objects` at all `PROMINENCES`
 
     def load_maps(self) -> tuple[np.ndarray, np.ndarray, Truth]:
         """Return the label map of the superpixels, the boundary map, and the ground truth."""
@@ -65,19 +66,17 @@ class Fitter:
     min_object_area: float | None = None
 
     def __call__(self, examples: Sequence[Example]) -> Classifier:
-        """Fit a classifier. The first call stores `Example.trials`, which calls for subsets reuse."""
+        """Fit the forest, and choose the counting rules on its out-of-bag predictions."""
         features = np.concatenate([each.features for each in examples])
         counts = np.concatenate([each.counts for each in examples])
         separated = [] if self.is_sparse else self.classes.with_instances
-        needs_trials = bool(separated) and not any(each.trials for each in examples)
-        forest = fit_forest(features, counts, out_of_bag=needs_trials)
+        forest = fit_forest(features, counts, out_of_bag=bool(separated))
         rules = {idx: CountingRule(min_area=self._min_area(examples, idx)) for idx in self.classes.foreground}
-        if needs_trials:
-            predicted = predict_out_of_bag(forest, features, counts)
-            _add_trials(examples, predicted, {idx: rules[idx] for idx in separated})
-        for idx in separated:
-            if trials := [each.trials[idx] for each in examples if each.trials]:
-                rules[idx] = rules[idx]._replace(prominence=choose_prominence(np.sum(trials, axis=0)))
+        if separated:
+            ends = np.cumsum([len(each.counts) for each in examples])
+            predictions = np.split(predict_out_of_bag(forest, features, counts), ends)
+            for idx in separated:
+                rules[idx] = _tune_splitting(examples, predictions, idx, rules[idx])
         return Classifier(forest, rules)
 
     def _min_area(self, examples: Sequence[Example], class_idx: int) -> float:
@@ -128,20 +127,24 @@ def _is_sparse(truth: Truth, is_valid: np.ndarray, foreground: list[int]) -> boo
     return bool(ends_in_void and is_unlabeled.sum() > _MIN_SPARSE_VOID * is_valid.sum())
 
 
-def _add_trials(examples: Sequence[Example], predicted: np.ndarray, rules: dict[int, CountingRule]) -> None:
-    """Set the `trials` of some evenly spaced examples, given the predicted classes of all superpixels."""
-    predictions = np.split(predicted, np.cumsum([len(each.counts) for each in examples]))
-    annotated = [idx for idx, each in enumerate(examples) if each.counts[:, list(rules)].any()]
-    for idx in annotated[:: len(annotated) // _N_TUNING_IMAGES + 1]:
-        example, classes = examples[idx], predictions[idx]
-        example.trials = {each: _try_splits(example, classes, each, rule) for each, rule in rules.items()}
+def _tune_splitting(
+    examples: Sequence[Example], predictions: Sequence[np.ndarray], class_idx: int, rule: CountingRule
+) -> CountingRule:
+    """Return the rule with the best prominence for a class, measured on evenly spaced examples."""
+    annotated = [idx for idx, each in enumerate(examples) if each.counts[:, class_idx].any()]
+    if not annotated:
+        return rule
+    n_pixels = sum(min(examples[idx].counts.sum(), (2 * _TUNING_RADIUS) ** 2) for idx in annotated)
+    step = max(len(annotated) // _N_TUNING_CROPS, n_pixels // _N_TUNING_PIXELS) + 1
+    matches = [_try_splits(examples[idx], predictions[idx], class_idx, rule) for idx in annotated[::step]]
+    return rule._replace(prominence=choose_prominence(np.sum(matches, axis=0)))
 
 
 def _try_splits(example: Example, predicted: np.ndarray, idx: int, rule: CountingRule) -> np.ndarray:
     """Return `match_objects` for one class and all `PROMINENCES`, around its median annotated pixel."""
     labels, boundaries, truth = example.load_maps()
     pixels = np.flatnonzero(truth.classes == idx)
-    center = np.unravel_index(pixels[len(pixels) // 2] if pixels.size else 0, labels.shape)
+    center = np.unravel_index(pixels[len(pixels) // 2], labels.shape)
     part = tuple(slice(max(0, each - _TUNING_RADIUS), each + _TUNING_RADIUS) for each in center)
     mask, annotated = np.append(predicted == idx, False)[labels[part]], truth.objects_of(idx)[part]
     found = (find_objects(mask, boundaries[part], rule._replace(prominence=each))[0] for each in PROMINENCES)

@@ -5,6 +5,7 @@ import json
 import logging
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ import export_model
 import train_base_model
 from demo import make_cells
 from helpers import import_rasterio, write_geotiff
+from lib.classification import fitting
 from lib.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
@@ -247,6 +249,19 @@ def test_touching_sample_cells_are_split_only_if_they_were_annotated_so(monkeypa
     n_clumps = ndimage.label(cells)[1]
     assert n_clumps < cells.max()
     assert int(list(read_table().values())[1]["n_objects"]) == (cells.max() if has_instances else n_clumps)
+
+
+def test_a_fold_tunes_the_splitting_as_if_its_test_images_did_not_exist(monkeypatch):
+    choose = Mock(wraps=fitting.choose_prominence)
+    monkeypatch.setattr(fitting, "choose_prominence", choose)
+    Image.fromarray(draw_cells(0)[0]).save("others/c.png")
+    for seed, name in enumerate("ab"):
+        image, cells = make_cells.draw_tissue(np.random.default_rng(seed))
+        Image.fromarray(image[:176]).save(f"annotated/{name}.tif")
+        Image.fromarray(cells[:176]).save(f"annotated/{name}.png")
+        classify("--label_maps=instances")
+    only_a, both, _, without_b = (call.args[0].tolist() for call in choose.call_args_list)
+    assert without_b == only_a != both
 
 
 def test_all_outputs_describe_the_same_objects():
