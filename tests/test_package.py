@@ -179,7 +179,13 @@ print(first.__name__)
         "import model, lib\nfound = lib.networks.layers",
         "if True: import model as found",
         "from  lib.networks \\\n import(layers as found)",
+        "import os, \\\n    lib.networks.layers as found",
+        "import\tlib.networks.layers, \\\n    model\nfound = model",
+        "from \\\n    lib.networks import layers as found",
         "import importlib; found = importlib.import_module('model')",
+        "import importlib; found = importlib.import_module(\n'lib.networks.' + 'layers')",
+        "import importlib; name = 'layers'; found = importlib.import_module(f'lib.networks.{name}')",
+        "import importlib; found = importlib.import_module('.layers', package='lib.networks')",
     ],
 )
 def test_every_form_of_import_works_without_the_short_names(monkeypatch, source):
@@ -187,6 +193,7 @@ def test_every_form_of_import_works_without_the_short_names(monkeypatch, source)
         monkeypatch.setitem(sys.modules, name, None)
     exec(prefix_imports(source), names := {})
     assert names["found"].ConvBlock.__module__ == "ssn_superpixels.lib.networks.layers"
+    assert prefix_imports(source).count("\n") == source.count("\n")  # Tracebacks show the right lines.
     unrelated = "import library, models\nfrom other import model"
     assert prefix_imports(unrelated) == unrelated
 

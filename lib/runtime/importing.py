@@ -29,25 +29,30 @@ SCRIPTS = (
 _ROOT = Path(__file__).resolve().parents[2]
 _SHORT = rf"(?:lib|model|demo|{'|'.join(SCRIPTS)})(?:\.\w+)*"
 _START = r"(?:^|[;:])[ \t]*(?:>>> )?"  # of a statement, also in the examples of docstrings
-_FROM = re.compile(rf"(?m){_START}from +(?={_SHORT}[\s\\]+import\b)|import_module\(['\"](?={_SHORT}['\"])")
-_IMPORT = re.compile(rf"(?m)({_START})import +((?:[\w. ]+, *)*{_SHORT}\b[\w., ]*)")
+_SPACE = r"(?:[ \t]|\\\r?\n)"  # within a statement
+_FROM = re.compile(rf"(?m){_START}from{_SPACE}+(?={_SHORT}{_SPACE}+import\b)")
+_IMPORT = re.compile(rf"(?m)({_START}import{_SPACE})((?:[\w.,]|{_SPACE})+)")
+_RELATIVE = r"f?['\"]\.[^,()]*,\s*(?:package\s*=\s*)?"  # a relative name, followed by its package
+_CALL = re.compile(rf"import_module\(\s*(?:{_RELATIVE})?f?['\"](?={_SHORT}['\".])")
 
 
 def prefix_imports(source: str) -> str:
     """Put the name of the package in front of the short names that a module imports."""
     source = _FROM.sub(rf"\g<0>{PACKAGE}.", source)
-    return _IMPORT.sub(lambda match: match[1] + "; ".join(map(_import_one, match[2].split(","))), source)
+    source = _CALL.sub(rf"\g<0>{PACKAGE}.", source)
+    return _IMPORT.sub(_prefix_statement, source)
 
 
-def _import_one(clause: str) -> str:
-    """Return the statements for one clause of an import, such as "lib.slic" or "model as m"."""
-    name, *alias = clause.split()
-    if not re.fullmatch(_SHORT, name):
-        return f"import {clause}"
-    statement, binding = f"import {PACKAGE}.{clause.strip()}", f"from {PACKAGE} import {name.split('.')[0]}"
-    if alias:
-        return statement
-    return f"{statement}; {binding}" if "." in name else binding
+def _prefix_statement(match: re.Match[str]) -> str:
+    """Rewrite an `import` statement, whose clauses look like "lib.slic" or "model as m"."""
+    clauses, bindings = match[2].split(","), ""
+    for idx, clause in enumerate(clauses):
+        words = re.findall(r"[\w.]+", clause)
+        if words and re.fullmatch(_SHORT, words[0]):
+            clauses[idx] = clause.replace(words[0], f"{PACKAGE}.{words[0]}", 1)
+            if "as" not in words:
+                bindings += f"; from {PACKAGE} import {words[0].partition('.')[0]}"
+    return f"{match[1]}{','.join(clauses)}{bindings}"
 
 
 def import_from_clone() -> None:
