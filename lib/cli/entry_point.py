@@ -10,6 +10,7 @@ import shlex
 import shutil
 import signal
 import sys
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
@@ -229,6 +230,7 @@ def run(main: Callable[[], object]) -> NoReturn:
     An error is reported in one line. Under `torchrun` only rank 0 logs; every rank reports its own errors.
     """
     os.environ["MPLBACKEND"] = "agg"  # figures go to files; a notebook names a backend that may be missing
+    warnings.formatwarning = _format_warning
     status = 0
     try:
         from PIL import Image
@@ -278,6 +280,11 @@ def run(main: Callable[[], object]) -> NoReturn:
     atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)  # Ctrl-C while Python ends: no traceback
     ranks.exit_status = status
     sys.exit(status)
+
+
+def _format_warning(message: Warning | str, *location: object, **source: object) -> str:
+    """Format a Python warning like a logged one, because the user of a script cannot change its source."""
+    return f"warning: {with_options(str(message))}\n"
 
 
 def _report(message: str, status: int) -> int:

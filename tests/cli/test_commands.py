@@ -183,6 +183,16 @@ def test_figures_are_drawn_if_a_notebook_names_its_backend(tmp_path):
 
 
 @pytest.mark.slow
+def test_logged_and_python_warnings_look_alike():
+    program = (
+        "import logging, warnings\nfrom lib import cli\n"
+        "cli.run(lambda: (logging.warning('first'), warnings.warn('second')))"
+    )
+    done = start(program)
+    assert (done.stdout, done.stderr) == ("warning: first\n", "warning: second\n")
+
+
+@pytest.mark.slow
 def test_ctrl_c_while_a_script_ends_prints_nothing():
     program = (
         "import atexit, time\nfrom lib import cli\n"
