@@ -38,7 +38,9 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
         )
     weights, with_extra = args.out_dir / "best_model.pth", training.model.n_extra_channels > 0
     is_adapted = getattr(args, "recipe", None) == "adapt"
-    masks = "; for masks and counts, run classify_superpixels.py; for superpixels" if is_adapted else ""
+    masks = (
+        "; for masks and counts, see classify_superpixels.py --help; for superpixels" if is_adapted else ""
+    )
     if not training.gains:
         command = inference_command(args, training, weights, with_extra=with_extra)
         return f"the gain of {weights} is unknown, because the run has no validation score{masks}: {command}"
