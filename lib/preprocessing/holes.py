@@ -16,6 +16,8 @@ _MIN_AREA = 0.001  # fraction of the pixels that a marker must cover
 # smallest measurements, so that it depends neither on distant points nor on quantization.
 _MIN_GAP_FRACTION, _MIN_GAP_STEPS, _MAX_GAP_STEPS = 0.03, 2, 10
 
+_FORMAT_MAXIMA = [2**n_bits - 1 for n_bits in range(8, 17)]  # Sensors write these for holes, as they do 0.
+
 _MIN_DISTANCE = 10  # of any other marker from the measurements, in multiples of their range
 
 
@@ -42,6 +44,20 @@ def _find_marker(measured: np.ndarray) -> float | None:
     if len(levels) < 3:  # a constant or a binary mask
         return None
     levels, areas = levels.astype(np.float64), counts / measured.size
+    if (marker := _find_zero_marker(measured, levels, areas)) is not None:
+        return marker
+    top = float(levels[-1])
+    if top in _FORMAT_MAXIMA and _find_zero_marker(top - measured, top - levels[::-1], areas[::-1]) == 0:
+        return top
+    for idx, others in ((0, levels[1:]), (-1, levels[:-1])):
+        distance = np.abs(others[[0, -1]] - levels[idx]).min()
+        if areas[idx] >= _MIN_AREA and distance > _MIN_DISTANCE * np.ptp(others):
+            return float(levels[idx])
+    return None
+
+
+def _find_zero_marker(measured: np.ndarray, levels: np.ndarray, areas: np.ndarray) -> float | None:
+    """Return a marker of 0 or less, or None. `levels` are the distinct values, with their `areas`."""
     n_markers = int(np.searchsorted(levels, 0, side="right"))  # Some sensors write both -1 and 0.
     if 1 <= n_markers <= 2 and len(levels) > n_markers + 1:
         idx, positive = int(areas[:n_markers].argmax()), levels[n_markers:]
@@ -52,9 +68,5 @@ def _find_marker(measured: np.ndarray) -> float | None:
         has_gap = positive[0] - levels[n_markers - 1] > min_gap
         is_only_negative = levels[idx] < 0 and areas[idx] > 2 * areas[idx + 1]
         if areas[idx] >= _MIN_AREA and (has_gap or is_only_negative or areas[idx] > 0.5):
-            return float(levels[idx])
-    for idx, others in ((0, levels[1:]), (-1, levels[:-1])):
-        distance = np.abs(others[[0, -1]] - levels[idx]).min()
-        if areas[idx] >= _MIN_AREA and distance > _MIN_DISTANCE * np.ptp(others):
             return float(levels[idx])
     return None
