@@ -19,7 +19,7 @@ from lib.cli.types import BOOL
 from lib.runtime import ranks
 from lib.runtime.errors import LOST_WORKER, InputError, OtherRankError, RunError, is_out_of_memory
 from lib.runtime.importing import PACKAGE, SCRIPTS
-from lib.runtime.notices import RESULT, quiet, silence_readers
+from lib.runtime.notices import RESULT, current_file, is_new, quiet, silence_readers
 from lib.runtime.ranks import is_first_rank, joined_ranks
 from lib.runtime.signals import Stop, stop_flag
 
@@ -231,6 +231,7 @@ def run(main: Callable[[], object]) -> NoReturn:
     """
     os.environ["MPLBACKEND"] = "agg"  # figures go to files; a notebook names a backend that may be missing
     warnings.formatwarning = _format_warning
+    warnings.simplefilter("always", append=True)  # Python would show a warning only for the first file.
     status = 0
     try:
         from PIL import Image
@@ -283,8 +284,10 @@ def run(main: Callable[[], object]) -> NoReturn:
 
 
 def _format_warning(message: Warning | str, *location: object, **source: object) -> str:
-    """Format a Python warning like a logged one, because the user of a script cannot change its source."""
-    return f"warning: {with_options(str(message))}\n"
+    """Format a Python warning like a logged one, with the file that caused it; a repeated one is empty."""
+    file, text = current_file.get(), with_options(str(message))
+    line = f"warning: {text}\n" if file is None or str(file) in text else f"warning: {file}: {text}\n"
+    return line if is_new(line) else ""
 
 
 def _report(message: str, status: int) -> int:

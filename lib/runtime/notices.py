@@ -3,7 +3,10 @@
 import logging
 import os
 import warnings
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
 from threading import Event
 
 from lib.runtime.ranks import is_first_rank
@@ -17,19 +20,36 @@ logged: dict[Hashable, object] = {}  # the first call of `log_once` by its key; 
 UNUSED_BANDS = "unused bands"  # key of the warning about bands of a file that are not segmented
 MISSING_CHANNEL = "missing channel"  # key of the warning about an extra channel without any value
 
+current_file: ContextVar[Path | None] = ContextVar("current_file", default=None)  # of this thread
+
 
 def log_once(
     logger: logging.Logger, key: Hashable, message: str, *args: object, level: int = logging.WARNING
 ) -> None:
     """Log a message, unless one with the same key was logged since the start of the run."""
-    call = object()
-    if logged.setdefault(key, call) is call:  # in one step, as several threads read images
+    if is_new(key):
         logger.log(level, message, *args)
+
+
+def is_new(key: Hashable) -> bool:
+    """Return True for the first call with a key since the start of the run."""
+    call = object()
+    return logged.setdefault(key, call) is call  # in one step, as several threads read images
 
 
 def skip_warning(key: Hashable) -> None:
     """Keep `log_once` silent about a key, because a more specific warning has covered it."""
     logged.setdefault(key, None)
+
+
+@contextmanager
+def working_on(path: Path) -> Iterator[None]:
+    """Let a script name a file in the warnings that other libraries issue in the block."""
+    token = current_file.set(path)
+    try:
+        yield
+    finally:
+        current_file.reset(token)
 
 
 def hides_progress() -> bool | None:
