@@ -12,6 +12,7 @@ from lib.datasets.labels import Label
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
 from lib.files.values import read_bands
 from lib.preprocessing.flow import channel_inputs
+from lib.preprocessing.holes import warn_of_holes
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.points import check_points
 from lib.runtime.defaults import Region
@@ -50,10 +51,12 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     file = sources.image if isinstance(sources.image, Path) else None
     reader, window, bands = sources.reader, sources.window, sources.bands or {}
     mask, extra = sources.load(sources.mask), sources.load(sources.extra)
+    if isinstance(extra, ChannelFiles):
+        reader = reader._replace(extra_bands=extra.bands)
     if file is None:
         image = accept_image(sources.load(sources.image), reader.value_range, mask)
     else:
-        image, bands = reader.read(file, window), read_bands(file, window) if with_bands else {}
+        image, bands = reader.read(file, window), read_bands(file, window, reader) if with_bands else {}
     if isinstance(mask, Sequence):
         mask = read_inside(mask, image.shape, sources.image)
     within = read_objects(sources.within, image.shape, file)
@@ -64,9 +67,12 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     if extra is not None and not isinstance(extra, np.ndarray):
         values = extra.read(image.shape) if window is None else extra.read_window(window)
         channels = channel_inputs(values, extra.n_vector_channels)
-    return Inputs(
+    inputs = Inputs(
         image, mask, **channels, within=within, focus=focus, value_range=reader.value_range, bands=bands
     )
+    if isinstance(extra, ChannelFiles) and extra.bands and extra.missing is None:
+        warn_of_holes(inputs.blank(values[..., -len(extra.bands) :]), str(extra.image))
+    return inputs
 
 
 def measure_channels(

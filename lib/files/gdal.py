@@ -7,7 +7,6 @@ import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -94,7 +93,8 @@ def read_by_gdal(
         file = import_rasterio().open(path, driver="GTiff")
     except OSError as error:
         if "missing codec" in str(error):
-            _warn_of_missing_codec()
+            text = "GDAL lacks the codec of %s, so the georeference of such files is ignored; use Deflate"
+            log_once(logger, "missing codec", text, path)
         return None
     with file:
         has_place = georeference_of(file).has_place
@@ -102,19 +102,9 @@ def read_by_gdal(
         # Opacity alone is laid on white, as in other formats.
         if not has_place and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
             return None
-        if whole and file.colorinterp[0].name != "palette":
-            stored = _read_all(file, window)
-        else:
-            stored = read_colors(file, bands, window)
+        stored = _read_all(file, window) if whole else read_colors(file, bands, window)
         orientation = None if has_place else tags.valueof(ORIENTATION_TAG)
         return stored._replace(pixels=turn(stored.pixels, orientation))
-
-
-@cache
-def _warn_of_missing_codec() -> None:
-    """Warn once of a limit of the installation. Python's own record is reset whenever filters change."""
-    text = "GDAL lacks the codec of a TIFF file, so any georeference is ignored; use Deflate to keep it"
-    warnings.warn(text, stacklevel=2)
 
 
 def read_pages(path: Path, pages: Sequence[int], window: Region) -> np.ndarray:
@@ -258,9 +248,10 @@ def _read_all(file: "DatasetReader", window: Region | None) -> StoredImage:
     """Read all bands. Red, green and blue are one color, which is nodata only where all three are."""
     part, (_, colors, alpha_band) = _to_window(window), _roles(file)
     is_empty, is_color = file.read_masks(window=part) == 0, np.isin(file.indexes, colors)
+    is_empty &= all(flag.name != "alpha" for flag in file.mask_flag_enums[0])  # That band may be data.
     is_empty[is_color] = is_empty[is_color].all(axis=0)
     pixels = np.moveaxis(np.ma.MaskedArray(file.read(window=part), is_empty), 0, -1)
-    return StoredImage(pixels, alpha_band=alpha_band)
+    return StoredImage(pixels, has_colors=colors == [1, 2, 3], alpha_band=alpha_band)
 
 
 def _read(

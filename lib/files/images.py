@@ -3,12 +3,13 @@
 import logging
 from dataclasses import replace
 from pathlib import Path
+from types import ModuleType
 from typing import NamedTuple
 
 import numpy as np
 from PIL import ExifTags, Image
 
-from lib.files import pillow, tiff
+from lib.files import jpeg2000, pillow, tiff
 from lib.files.gdal import IN_QGIS, Georeference, check_same_place, read_georeference
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
 from lib.preprocessing.contrast import measure_contrast
@@ -38,10 +39,12 @@ _FLOAT_TOLERANCE = 1e-5  # Filters exceed [0, 1] by rounding.
 
 
 class ImageReader(NamedTuple):
-    """Settings of `read_image` that the images of a run share."""
+    """Settings that the images of a run share. See `read_image` for the first two."""
 
     value_range: ValueRange | None = None
     bands: Bands | None = None
+    extra_bands: Bands = ()  # These are used as extra channels, so none of them is an alpha channel.
+    pixel_spacing: float | None = None  # side of a pixel in micrometers, instead of the scale of a file
 
     def check(self) -> None:
         """Raise `InputError` if a setting cannot be used for any image."""
@@ -51,12 +54,24 @@ class ImageReader(NamedTuple):
     def read(self, path: Path, window: Region | None = None) -> RawImage:
         """Read the stored values of the selected bands, or a `window` of a TIFF file that `has_windows`."""
         with named_errors(path, "image"):
-            return to_raw_image(_read_picture(path, self.bands, window), str(path), bands=self.bands)
+            stored = _read_picture(path, self.bands, window)
+            if stored.alpha_band in self.extra_bands:
+                whole = self.read_whole(path, window)
+                others = [band for band in whole.split_bands() if band != stored.alpha_band]
+                stored = whole.with_bands(self.bands or tuple(others[:3]))
+            return to_raw_image(stored, str(path), bands=self.bands)
+
+    def read_whole(self, path: Path, window: Region | None = None) -> StoredImage:
+        """Read all bands. A band that is selected is data, even if the file tags it as the alpha channel."""
+        with named_errors(path, "image"):
+            stored = read_stored(path, whole=True, window=window)
+        is_data = stored.alpha_band in (*(self.bands or ()), *self.extra_bands)
+        return stored._replace(alpha_band=None) if is_data else stored
 
     def described(self) -> dict[str, str]:
-        """Return the settings as text by name, to compare runs."""
-        texts = {name: " ".join(map(str, values or ())) for name, values in self._asdict().items()}
-        return {name: text or "default" for name, text in texts.items()}
+        """Return the settings of `read_image` as text by name, to compare runs."""
+        settings = {"value_range": self.value_range, "bands": self.bands}
+        return {name: " ".join(map(str, values or ["default"])) for name, values in settings.items()}
 
 
 DEFAULT_READER = ImageReader()
@@ -161,12 +176,12 @@ def warn_if_turned(image: Path, file: Path) -> None:
 def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
     """Read the height and width in pixels of an image as it is stored, and its EXIF orientation."""
     with named_errors(path, "image"):
-        return (tiff if is_tiff(path) else pillow).read_header(path)
+        return _choose_format(path).read_header(path)
 
 
 def check_header(path: Path, shape: tuple[int, int] | None = None) -> None:
     """Refuse a size that fits neither the file, nor the memory, nor the image (H, W) that it belongs to."""
-    (height, width), _ = (tiff if is_tiff(path) else pillow).read_header(path)  # The caller names errors.
+    (height, width), _ = _choose_format(path).read_header(path)  # The caller names errors.
     if (n_pixels := height * width) > _HARMLESS_PIXELS:
         stated = f"{path} states {size_text((height, width))} pixels"
         if n_pixels > _MAX_PIXELS_PER_BYTE * path.stat().st_size and path.suffix.lower() in _PLAIN_SUFFIXES:
@@ -288,10 +303,19 @@ def read_stored(
     path = Path(path)
     if window is None:
         check_header(path)
-    stored = tiff.read(path, bands, whole=whole, window=window) if is_tiff(path) else pillow.read(path, bands)
+    if is_tiff(path):
+        stored = tiff.read(path, bands, whole=whole, window=window)
+    elif jpeg2000.is_jpeg2000(path):
+        stored = jpeg2000.read(path, bands, whole=whole)
+    else:
+        stored = pillow.read(path, bands)
     if stored.pixels.dtype.kind == "c":
         raise InputError("has complex pixels; convert it to their amplitude")
     return stored
+
+
+def _choose_format(path: Path) -> ModuleType:
+    return tiff if is_tiff(path) else jpeg2000 if jpeg2000.is_jpeg2000(path) else pillow
 
 
 def _read_picture(path: Path, bands: Bands | None = None, window: Region | None = None) -> StoredImage:

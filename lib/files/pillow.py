@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 from PIL import ExifTags, Image, PngImagePlugin, TiffImagePlugin
 
+from lib.files.palettes import is_lookup_table, log_lookup_table
 from lib.files.reading import Bands, StoredImage, turn
 from lib.runtime.errors import need
 from lib.runtime.notices import log_once
@@ -19,7 +20,6 @@ PngImagePlugin.MAX_TEXT_CHUNK = PngImagePlugin.MAX_TEXT_MEMORY = 2**28
 
 _JPEG_END = b"\xff\xd9"
 _JPEG_FILLER = bytes.fromhex("7fbfdfef") * 64  # codes that change any cell that they reach
-_JPEG2000_START = b"\xff\x4f\xff\x51"  # 42 bytes before the sign and the number of bits, less 1
 
 _PNG_END = 2**17  # bytes in which notes behind the pixels are looked for
 
@@ -37,7 +37,7 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
             if image.format not in ("JPEG", "MPO"):
                 raise
             pixels = pixels_of(_complete_jpeg(path.read_bytes()))
-        white, is_lossy = None, image.format in ("JPEG", "MPO", "AVIF", "JPEG2000")
+        white, is_lossy = None, image.format in ("JPEG", "MPO", "AVIF")
         if codec.startswith("ppm") and isinstance(layout, tuple):
             largest = layout[1]  # by the header; Pillow stretches the values to whole bytes
             wide = read_wide_colors(path) if pixels.shape[2] == 3 and largest > 255 else None
@@ -45,8 +45,10 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
                 scaled = pixels * (largest / (255 if pixels.dtype == np.uint8 else 2**16 - 1))
                 wide = np.rint(scaled).astype(np.min_scalar_type(largest))
             pixels, white = wide, None if largest in (2**8 - 1, 2**16 - 1) else largest
-        elif image.format == "JPEG2000":
-            pixels, white = _restore_jpeg2000(pixels, path)
+        elif image.mode == "P" and image.format != "GIF" and not image.has_transparency_data:
+            if is_lookup_table(np.reshape(image.getpalette() or [], (-1, 3)), lambda: np.asarray(image)):
+                log_lookup_table(path)
+                pixels = np.asarray(image)[..., None]
         elif image.format == "WEBP":
             is_lossy = b"VP8L" not in path.read_bytes()  # the name of pixels without a loss
         elif "I;12" in str(layout):
@@ -109,26 +111,6 @@ def read_wide_colors(path: Path) -> np.ndarray | None:
     if pixels is None or pixels.dtype != np.uint16:
         return None
     return pixels[..., None] if pixels.ndim == 2 else pixels[..., [2, 1, 0, 3][: pixels.shape[2]]]
-
-
-def _restore_jpeg2000(pixels: np.ndarray, path: Path) -> tuple[np.ndarray, int | None]:
-    """Return the values of a JPEG 2000 file, and the largest one allowed, if the highest bit is used.
-
-    Pillow shifts greys up to 16 bits, cuts colours to 8, and adds half of the range to signed values.
-    """
-    content = path.read_bytes()
-    depth = content[content.index(_JPEG2000_START) + 42]
-    n_bits, is_signed = (depth & 127) + 1, depth > 127
-    if pixels.dtype != np.uint8:
-        pixels = pixels >> (16 - n_bits)
-    elif n_bits > 8:
-        wide = read_wide_colors(path)
-        pixels = pixels if wide is None else wide
-    if is_signed:
-        return pixels.astype(np.int32) - 2 ** (n_bits - 1), None
-    # Satellites leave the highest bits empty.
-    uses_all = 8 < n_bits < 16 and pixels.max() >= 2 ** (n_bits - 1)
-    return pixels, 2**n_bits - 1 if uses_all else None
 
 
 def _complete_jpeg(data: bytes) -> Image.Image:

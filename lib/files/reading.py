@@ -1,5 +1,6 @@
 """Shared by all readers of images: what they return, names in errors, bands, orientation."""
 
+import logging
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +11,9 @@ from typing import NamedTuple
 import numpy as np
 
 from lib.runtime.errors import InputError, is_out_of_memory
+from lib.runtime.notices import UNUSED_BANDS, log_once, working_on
+
+logger = logging.getLogger(__name__)
 
 Bands = tuple[int, ...]  # of a file, from 1: red, green and blue; magenta and green; or gray
 
@@ -42,14 +46,34 @@ class StoredImage(NamedTuple):
         has_colors = self.has_colors and tuple(bands) == (1, 2, 3)
         return self._replace(pixels=pixels, has_opacity=bool(alpha), has_colors=has_colors)
 
+    def with_default_bands(self) -> "StoredImage":
+        """Choose gray or the colors from all bands, followed by the alpha channel if there is one."""
+        n_bands, alpha = self.pixels.shape[2], [self.alpha_band - 1] if self.alpha_band else []
+        colors = [idx for idx in range(n_bands) if idx not in alpha]
+        if len(colors) not in (1, 3) and not self.has_colors:
+            raise must_choose(n_bands)
+        chosen = [*colors[:3], *alpha]
+        pixels = self.pixels if chosen == list(range(n_bands)) else self.pixels[..., chosen]
+        return self._replace(pixels=pixels, has_opacity=bool(alpha))
+
+    def split_bands(self) -> dict[int, np.ndarray]:
+        """Return each of all bands but alpha by its number, masked if nodata, not finite or transparent."""
+        bands = dict(enumerate(np.moveaxis(self.pixels, 2, 0), start=1))
+        is_transparent = np.ma.getdata(bands.pop(self.alpha_band)) == 0 if self.alpha_band else False
+        return {
+            band: np.ma.MaskedArray(values, ~np.isfinite(values) | is_transparent)
+            for band, values in bands.items()
+        }
+
 
 @contextmanager
 def named_errors(path: Path, kind: str) -> Iterator[None]:
-    """Name a file, which must exist, in errors of the block; `kind` says what it should be."""
+    """Name a file, which must exist, in errors and warnings of the block; `kind` is what it should be."""
     if not Path(path).is_file():
         raise InputError(f"no {kind} file {path}")
     try:
-        yield
+        with working_on(path):
+            yield
     except InputError as error:
         raise (error if str(path) in str(error) else InputError(f"{path} {error}")) from error
     except Exception as error:  # broken files make libraries raise many kinds of errors
@@ -89,6 +113,16 @@ def check_bands(bands: Bands | None, n_bands: float = math.inf) -> None:
 def must_choose(n_bands: int) -> InputError:
     """Return the error for a file whose bands do not say which are red, green and blue."""
     return InputError(f"has {n_bands} bands; select three (red, green and blue), two or one with `bands`")
+
+
+def warn_of_unused_bands(path: Path, n_bands: int, used: StoredImage) -> None:
+    """Warn once if the default bands of a file are not all of its bands."""
+    if used.pixels.shape[2] < n_bands:
+        text = (
+            "%s has %d bands, but superpixels use only %d, as in other such files; select others "
+            "with `bands`, or add them with `extra_bands`"
+        )
+        log_once(logger, UNUSED_BANDS, text, path, n_bands, used.pixels.shape[2])
 
 
 def turn(pixels: np.ndarray, orientation: int | None) -> np.ndarray:

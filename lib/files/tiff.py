@@ -19,19 +19,20 @@ from lib.files.gdal import (
     read_georeference,
     read_pages,
 )
+from lib.files.palettes import is_lookup_table, log_lookup_table
 from lib.files.reading import (
     Bands,
     StoredImage,
     check_bands,
     is_tiff,
-    must_choose,
     named_errors,
     opacity_of,
     turn,
+    warn_of_unused_bands,
 )
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
-from lib.runtime.notices import UNUSED_BANDS, log_once
+from lib.runtime.notices import log_once
 
 if TYPE_CHECKING:
     from tifffile import TiffFile, TiffPage, TiffPageSeries
@@ -40,6 +41,8 @@ logger = logging.getLogger(__name__)
 
 # A program that reads files of strangers sets it, beside Pillow's own limit for other formats.
 max_pixels = math.inf
+
+_MAX_EXAMINED_PIXELS = 2**24  # A larger file is not decoded to find out what its palette means.
 
 
 def read(
@@ -56,11 +59,10 @@ def read(
     with TiffFile(path) as tiff:
         page, series = tiff.pages.first, tiff.series[0]
         nodata = page.tags.valueof(NODATA_TAG)
-        n_pixels = math.prod(_shape_of(tiff))
-        if n_pixels > max_pixels:
-            text = f"has {n_pixels / 1e6:.1f} megapixels; at most {max_pixels / 1e6:.1f} are accepted"
-            raise InputError(text)
+        check_size(_shape_of(tiff))
         pictures = [each for each in tiff.series if not (each.keyframe.is_mask or each.keyframe.is_reduced)]
+        # The series of an OME file include the other images of its set.
+        pictures = [each for each in pictures if each.is_multifile or each.keyframe.parent is tiff]
         n_pages = sum(each.size // each.keyframe.size for each in pictures)
         kind = page.shape, page.dtype
         alike = [each for each in pictures if (each.keyframe.shape, each.keyframe.dtype) == kind]
@@ -72,8 +74,16 @@ def read(
             log_once(logger, "several pages", text, path, n_pages, read)
         is_default = bands is None and not whole
         stack = alike if has_pages_as_bands and not is_default else []
+        # ImageJ stores an inverting lookup table as "0 is white".
+        is_inverted = page.photometric == PHOTOMETRIC.MINISWHITE and not (tiff.is_imagej or tiff.is_ome)
+        has_table = _has_lookup_table(page)
+        if has_table:
+            log_lookup_table(path)
+        chosen = bands or ((1,) if has_table and page.samplesperpixel == 1 else None)
+        is_palette = page.photometric == PHOTOMETRIC.PALETTE and not has_table
+        as_stored = whole and not is_palette
 
-        stored = None if stack else read_by_gdal(path, bands, page.tags, whole=whole, window=window)
+        stored = None if stack else read_by_gdal(path, chosen, page.tags, whole=as_stored, window=window)
         if stored is None:
             if window is None:
                 pixels = _read_bands(page, stack or [series], is_stack=bool(stack))
@@ -82,7 +92,7 @@ def read(
             else:
                 return read_converted(path, bands, window)
             if pixels is None:
-                return _read_by_pillow(path, page, bands)  # which is upright
+                return _read_by_pillow(path, page, bands, is_inverted=is_inverted)  # which is upright
             if (whole or stack) and nodata is not None:  # without GDAL
                 pixels = np.ma.MaskedArray(pixels, pixels.astype(np.float32) == np.float32(nodata))
             alpha_band, is_rgb = _find_alpha_band(page), page.photometric == PHOTOMETRIC.RGB
@@ -90,18 +100,22 @@ def read(
             if bands is not None:
                 stored = stored.with_bands(bands)
             elif not whole:
-                stored = _picture_in(stored, page)
+                stored = stored.with_default_bands()
+                if 1 in page.extrasamples:  # The colors are premultiplied.
+                    colors = np.minimum(stored.pixels[..., :-1], stored.pixels[..., -1:])
+                    stored.pixels[..., :-1] = colors / np.maximum(opacity_of(stored.pixels), 1e-9)
             stored = stored._replace(pixels=turn(stored.pixels, page.tags.valueof(ORIENTATION_TAG)))
-        n_bands = n_alike if has_pages_as_bands else page.samplesperpixel
-        if is_default and stored.pixels.shape[2] < n_bands:
-            text = (
-                "%s has %d bands, but superpixels use only %d, as in other such files; select others "
-                "with `bands`, or add them with `extra_bands`"
-            )
-            log_once(logger, UNUSED_BANDS, text, path, n_bands, stored.pixels.shape[2])
-        white = None if page.photometric == PHOTOMETRIC.PALETTE else _white_of(page)
+        if is_default:
+            warn_of_unused_bands(path, n_alike if has_pages_as_bands else page.samplesperpixel, stored)
+        white = None if is_palette else _white_of(page)
         is_lossy = any(word in repr(page.compression) for word in ("JPEG", "JP2000", "WEBP"))
-        return stored._replace(white=white, is_inverted=page.photometric == 0, is_lossy=is_lossy)
+        return stored._replace(white=white, is_inverted=is_inverted, is_lossy=is_lossy)
+
+
+def check_size(shape: tuple[int, int]) -> None:
+    """Raise `InputError` if an image (H, W) that Pillow does not open has more than `max_pixels`."""
+    if (n_pixels := math.prod(shape)) > max_pixels:
+        raise InputError(f"has {n_pixels / 1e6:.1f} megapixels; at most {max_pixels / 1e6:.1f} are accepted")
 
 
 def has_windows(path: Path) -> bool:
@@ -153,9 +167,23 @@ def _is_plain(page: "TiffPage") -> bool:
     from tifffile import PHOTOMETRIC
 
     has_values = page.photometric in (PHOTOMETRIC.RGB, PHOTOMETRIC.MINISBLACK, PHOTOMETRIC.MINISWHITE)
-    return (
-        has_values and page.dtype is not None and page.bitspersample > 1 and page.axes in ("YX", "YXS", "SYX")
-    )
+    has_layout = page.dtype is not None and page.bitspersample > 1 and page.axes in ("YX", "YXS", "SYX")
+    return has_layout and (has_values or _has_lookup_table(page))
+
+
+def _has_lookup_table(page: "TiffPage") -> bool:
+    """Return True if a page has intensities, and a palette that is only for display."""
+    from tifffile import PHOTOMETRIC
+
+    def read_indices() -> np.ndarray | None:
+        with suppress(ValueError):  # The codec may be missing.
+            return page.asarray() if page.size <= _MAX_EXAMINED_PIXELS and page.axes == "YX" else None
+        return None
+
+    if page.photometric != PHOTOMETRIC.PALETTE or page.colormap is None:
+        return False
+    palette = page.colormap.T >> (8 if page.colormap.max() > 255 else 0)
+    return is_lookup_table(palette, read_indices, is_microscopy=page.parent.is_imagej or page.parent.is_ome)
 
 
 def _read_window(
@@ -190,12 +218,15 @@ def _decode_window(page: "TiffPage", window: Region) -> np.ndarray:
     return pixels[rows, cols].reshape(*stop - start, -1)
 
 
-def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None) -> StoredImage:
+def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None, *, is_inverted: bool) -> StoredImage:
     try:
-        return pillow.read(path, bands)
+        stored = pillow.read(path, bands)
     except OSError:
         page.asarray()  # If a codec is missing, the error of tifffile names it and its package.
         raise
+    if page.photometric == 0 and page.bitspersample == 8:  # Pillow has inverted the values.
+        return stored._replace(pixels=255 - stored.pixels, is_inverted=is_inverted)
+    return stored
 
 
 def _read_bands(page: "TiffPage", series: "list[TiffPageSeries]", *, is_stack: bool) -> np.ndarray | None:
@@ -231,21 +262,5 @@ def _white_of(page: "TiffPage") -> int | None:
 
 def _find_alpha_band(page: "TiffPage") -> int | None:
     """Return the number of the alpha channel among the samples of a pixel, counted from 1, or None."""
-    if not page.extrasamples:  # OpenCV writes RGBA without this tag.
-        return 4 if page.photometric == 2 and page.samplesperpixel == 4 else None
     first = page.samplesperpixel - len(page.extrasamples) + 1
     return next((band for band, is_alpha in enumerate(page.extrasamples, first) if is_alpha), None)
-
-
-def _picture_in(stored: StoredImage, page: "TiffPage") -> StoredImage:
-    """Return the gray values or the colors, followed by the alpha channel if there is one."""
-    pixels, alpha = stored.pixels, [stored.alpha_band - 1] if stored.alpha_band else []
-    n_bands = pixels.shape[2] - len(alpha)
-    if n_bands not in (1, 3):
-        if not stored.has_colors:
-            raise must_choose(pixels.shape[2])
-        pixels = pixels[..., [0, 1, 2, *alpha]]
-    if 1 in page.extrasamples:  # The colors are premultiplied.
-        colors = np.minimum(pixels[..., :-1], pixels[..., -1:])
-        pixels[..., :-1] = colors / np.maximum(opacity_of(pixels), 1e-9)
-    return stored._replace(pixels=pixels, has_opacity=bool(alpha))

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from lib.files.images import read_stored
+from lib.files.images import DEFAULT_READER, ImageReader
 from lib.files.reading import named_errors
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, need
@@ -42,8 +42,7 @@ def read_values(path: Path, name: str | None = None, *, window: Region | None = 
     """
     if path.suffix.lower() in ARRAY_SUFFIXES:
         return to_measurements(read_array(path, name), path)
-    with named_errors(path, "image"):
-        stored = read_stored(path, whole=True, window=window)
+    stored = DEFAULT_READER.read_whole(path, window)
     values = to_measurements(stored.pixels, path)
     if stored.alpha_band:
         is_data = np.arange(values.shape[2]) != stored.alpha_band - 1
@@ -52,20 +51,15 @@ def read_values(path: Path, name: str | None = None, *, window: Region | None = 
     return values
 
 
-def read_bands(path: Path, window: Region | None = None) -> dict[int, np.ndarray]:
+def read_bands(
+    path: Path, window: Region | None = None, reader: ImageReader = DEFAULT_READER
+) -> dict[int, np.ndarray]:
     """Read the stored values (H, W) of each band of an image, by its number from 1.
 
-    A band is a channel or a page of the file, but not its alpha channel. The values are upright, and masked
-    where they are nodata, not finite or transparent.
+    A band is a channel or a page of the file, but not its alpha channel, unless `reader` selects it. The
+    values are upright, and masked where they are nodata, not finite or transparent.
     """
-    with named_errors(path, "image"):
-        stored = read_stored(path, whole=True, window=window)
-    bands = dict(enumerate(np.moveaxis(stored.pixels, 2, 0), start=1))
-    is_transparent = np.ma.getdata(bands.pop(stored.alpha_band)) == 0 if stored.alpha_band else False
-    return {
-        band: np.ma.MaskedArray(values, ~np.isfinite(values) | is_transparent)
-        for band, values in bands.items()
-    }
+    return reader.read_whole(path, window).split_bands()
 
 
 def to_measurements(array: np.ndarray, path: Path) -> np.ndarray:

@@ -183,13 +183,16 @@ def test_figures_are_drawn_if_a_notebook_names_its_backend(tmp_path):
 
 
 @pytest.mark.slow
-def test_logged_and_python_warnings_look_alike():
+def test_python_warnings_look_like_logged_ones_and_name_their_file():
     program = (
-        "import logging, warnings\nfrom lib import cli\n"
-        "cli.run(lambda: (logging.warning('first'), warnings.warn('second')))"
+        "import logging, warnings\nfrom lib import cli\nfrom lib.files.reading import named_errors\n"
+        "def read(path):\n    with named_errors(path, 'image'):\n        warnings.warn('odd')\n"
+        "files = 'LICENSE', 'README.md', 'LICENSE'\n"
+        "cli.run(lambda: (logging.warning('first'), warnings.warn('second'), *map(read, files)))"
     )
     done = start(program)
-    assert (done.stdout, done.stderr) == ("warning: first\n", "warning: second\n")
+    assert done.stdout == "warning: first\n"
+    assert done.stderr == "warning: second\nwarning: LICENSE: odd\nwarning: README.md: odd\n"
 
 
 @pytest.mark.slow

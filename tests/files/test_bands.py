@@ -3,22 +3,29 @@
 import numpy as np
 import pytest
 import rasterio
+import rasterio.shutil
+import skimage.data
 import tifffile
 from PIL import Image
 
+from lib.datasets.channels import ChannelFiles
+from lib.datasets.sources import Sources, read_inputs
 from lib.files.geotiff import read_each_band
 from lib.files.images import ImageReader, is_image, read_image
 from lib.files.values import read_bands
+from lib.runtime.errors import InputError
 
 VALUES = np.random.default_rng(0).integers(1, 250, (4, 20, 31), np.uint8)
 
 
-def write_geotiff(path):
+def write_geotiff(path, values=VALUES, photometric="rgb", alpha="unspecified"):
     place = {"crs": "EPSG:32633", "transform": rasterio.Affine(1, 0, 5e5, 0, -1, 5e6)}
-    with rasterio.open(
-        path, "w", "GTiff", 31, 20, 4, dtype="uint8", photometric="rgb", alpha="unspecified", **place
-    ) as file:
-        file.write(VALUES)
+    layout = {"dtype": values.dtype, "photometric": photometric, "alpha": alpha}
+    with rasterio.open(path, "w", "GTiff", 31, 20, len(values), **layout, **place) as file:
+        file.write(values)
+    if path.suffix == ".jp2":
+        source = path.rename(path.with_suffix(".tif"))
+        rasterio.shutil.copy(source, path, driver="JP2OpenJPEG", quality=100, reversible="YES")
 
 
 WRITERS = {
@@ -47,6 +54,83 @@ def test_alpha_is_not_a_band_but_hides_pixels(tmp_path, name):
         [~band.mask for band in read_bands(tmp_path / name).values()], 3 * [is_opaque]
     )
     np.testing.assert_array_equal(ImageReader(bands=(3, 2, 1)).read(tmp_path / name).find_valid(), is_opaque)
+
+
+@pytest.mark.parametrize("name", ["a.png", "a.tif", "a.jp2"])
+@pytest.mark.parametrize(("bands", "extra_band"), [(None, 4), ((1, 2, 3), 4), ((4, 1, 2), 3)])
+def test_a_selected_band_is_not_transparency(tmp_path, name, bands, extra_band):
+    path, values = tmp_path / name, VALUES * (VALUES > 99)
+    if name == "a.png":
+        Image.fromarray(np.dstack(values)).save(path)
+    else:
+        write_geotiff(path, values, alpha="yes")
+    np.testing.assert_array_equal(ImageReader().read(path).find_valid(), values[3] > 0)
+    sources = Sources(path, ImageReader(bands=bands), extra=ChannelFiles(path, [], (extra_band,)))
+    inputs = read_inputs(sources, with_bands=True)
+    assert inputs.valid is None
+    np.testing.assert_array_equal(inputs.image.colors, np.dstack(values[np.subtract(bands or (1, 2, 3), 1)]))
+    np.testing.assert_array_equal(inputs.extra[..., 0], values[extra_band - 1])
+    np.testing.assert_array_equal([band.filled(1) for band in inputs.bands.values()], values)
+
+
+@pytest.mark.parametrize("dtype", [np.uint8, np.uint16])
+@pytest.mark.parametrize(("n_bands", "photometric"), [(4, "rgb"), *((n, "minisblack") for n in (2, 3, 5))])
+def test_jpeg_2000_bands_without_a_tag_are_data(tmp_path, dtype, n_bands, photometric):
+    values = np.tile(VALUES, (2, 1, 1))[:n_bands].astype(dtype) * dtype(np.iinfo(dtype).max // 255)
+    write_geotiff(path := tmp_path / "a.jp2", values, photometric)
+    np.testing.assert_array_equal(list(read_bands(path).values()), values)
+    assert ImageReader(bands=None if n_bands in (3, 4) else (2, 1)).read(path).opacity is None
+    path.write_bytes(path.read_bytes()[:-200])
+    with pytest.raises(InputError, match="is not a readable image"):
+        read_bands(path)
+
+
+RAMP = np.arange(256)
+TABLES = {
+    "inverted": np.stack(3 * [255 - RAMP]),
+    "heat": np.stack([2 * RAMP, 3 * RAMP - 255, 4 * RAMP - 765]).clip(0, 255),
+    "steps": np.random.default_rng(0).integers(0, 256, (3, 16)).repeat(16, axis=1),
+    "random": np.random.default_rng(0).integers(0, 256, (3, 256)),
+}
+INTENSITIES = VALUES[0] // 16 + np.arange(31, dtype=np.uint8) * 6
+
+
+@pytest.mark.parametrize("table", TABLES)
+@pytest.mark.parametrize("window", [None, np.s_[3:15, 5:30]])
+def test_a_lookup_table_of_imagej_is_only_for_display(tmp_path, table, window):
+    tifffile.imwrite(
+        path := tmp_path / "a.tif", INTENSITIES, imagej=True, colormap=np.uint16(256 * TABLES[table])
+    )
+    expected = INTENSITIES[window or ...]
+    np.testing.assert_array_equal(list(read_bands(path, window).values()), [expected])
+    np.testing.assert_array_equal(ImageReader().read(path, window).colors, expected[..., None])
+
+
+@pytest.mark.parametrize("table", ["inverted", "heat"])
+@pytest.mark.parametrize("name", ["a.png", "a.tif", "a.gif"])
+def test_a_gradient_is_a_lookup_table_except_in_a_gif(tmp_path, table, name):
+    image = Image.fromarray(INTENSITIES)
+    image.putpalette(np.uint8(TABLES[table].T).tobytes())
+    image.save(tmp_path / name)
+    expected = TABLES[table][:, INTENSITIES] if name == "a.gif" else [INTENSITIES]
+    np.testing.assert_array_equal(list(read_bands(tmp_path / name).values()), expected)
+
+
+@pytest.mark.parametrize("kind", ["color", "gray", "ImageJ"])
+def test_a_quantized_image_keeps_its_colors(tmp_path, kind):
+    pixels = np.resize(np.uint8(RAMP), (20, 31)) if kind == "gray" else skimage.data.astronaut()[:99, :150]
+    image = Image.fromarray(pixels).convert("RGB").quantize()
+    image.save(path := tmp_path / "a.tif")
+    if kind == "ImageJ":
+        image.save(path, description="ImageJ=1.54f\n")
+    np.testing.assert_array_equal(np.dstack(list(read_bands(path).values())), image.convert("RGB"))
+
+
+def test_a_missing_codec_is_logged_once_with_the_file(tmp_path, caplog):
+    tifffile.imwrite(tmp_path / "a.tif", VALUES[0], compression="png")
+    for _ in range(2):
+        np.testing.assert_array_equal(read_bands(tmp_path / "a.tif")[1], VALUES[0])
+    assert caplog.text.count(f"GDAL lacks the codec of {tmp_path / 'a.tif'}") == 1
 
 
 def test_signed_bytes_keep_their_sign(tmp_path):
