@@ -2,10 +2,12 @@
 
 import argparse
 import math
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from lib.files.units import to_micrometers
 from lib.runtime.defaults import NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.errors import missing_path
 from lib.training.recipe import CountRange
@@ -63,6 +65,22 @@ non_negative_int = number(int, low=0)
 port_int = number(int, low=1, below=2**16)
 positive_float = number(float, above=0)
 non_negative_float = number(float, low=0)
+
+
+def length(text: str) -> float:
+    """Read a positive length with its unit, such as 0.25um or 30cm, in micrometers."""
+    found = re.fullmatch(r"\s*((?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?)(.*)", text)
+    micrometers = float(found[1]) * (to_micrometers(found[2]) or 0) if found else 0
+    if not 0 < micrometers < math.inf:
+        raise argparse.ArgumentTypeError(f"expected a positive length such as 0.25um or 30cm, got {text!r}")
+    return micrometers
+
+
+PIXEL_SPACING: dict[str, Any] = {
+    "type": length,
+    "metavar": "LENGTH",
+    "help": "measure areas with this side of a pixel, such as 0.25um or 30cm; default: the scale of the file",
+}
 
 
 def count_range(text: str) -> CountRange:
