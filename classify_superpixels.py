@@ -14,7 +14,7 @@ from typing import Any
 
 import lib
 from lib import cli
-from lib.cli.types import number
+from lib.cli.types import PIXEL_SPACING, number
 from lib.runtime.defaults import COMPOSITE
 from lib.runtime.notices import UNUSED_BANDS, skip_warning
 
@@ -26,7 +26,8 @@ EXAMPLES = (
 )
 MAIN_OPTIONS = (
     *("image", "data_root", "base_model_weights", "spixel_size", "out_dir", "save_outlines"),
-    *("min_object_area", "labels", "ignore_label", "class_field", "label_maps", "bands", "extra"),
+    *("min_object_area", "pixel_spacing", "labels", "ignore_label", "class_field", "label_maps"),
+    *("bands", "extra"),
 )
 
 
@@ -52,6 +53,7 @@ def build_parser() -> cli.Parser:
     main.add_argument("--save_outlines", nargs="?", const=True, metavar="PATH", help=text)
     text = "count only objects of at least this many pixels; default: a twentieth of the median annotated one"
     main.add_argument("--min_object_area", type=number(float, low=0), metavar="PIXELS", help=text)
+    main.add_argument("--pixel_spacing", **PIXEL_SPACING)
     truth = parser.add_argument_group("images and ground truth")
     cli.add_shared(truth, *cli.FOLDER_OPTIONS)
     text = "take the classes from this field of vector and VIA files, or from none; default: the evident one"
@@ -73,9 +75,12 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     dataset: Any = cli.open_dataset(args, "data_root")
     dataset.extras = cli.check_channels(args, loaded, dataset.extras)
     jobs = plan_jobs(args, loaded, [file for files in dataset.label_files for file in files])
-    features = lib.FeatureReader(segmenter, args.spixel_size, dataset.reader)
+    reader = dataset.reader._replace(
+        extra_bands=tuple(args.extra_bands or ()), pixel_spacing=args.pixel_spacing
+    )
+    features = lib.FeatureReader(segmenter, args.spixel_size, reader)
     features.check_memory([*dataset.image_files, *(job.image for job in jobs)])
-    features.reader = dataset.reader = lib.choose_bands(dataset.reader, dataset.image_files[0])
+    features.reader = dataset.reader = lib.choose_bands(reader, dataset.image_files[0])
     with lib.own_folder(args.out_dir):
         classes = lib.find_classes(dataset, class_field=args.class_field, label_maps=args.label_maps)
         weights = Path(args.base_model_weights)

@@ -4,15 +4,18 @@ import logging
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from scipy.sparse import csr_array
 
+from lib.classification.bit_depths import BitDepth
+from lib.datasets.channels import ChannelFiles, ValueFile
 from lib.datasets.sources import Sources, read_inputs
-from lib.files.images import ImageReader, read_image_shape
+from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
+from lib.files.reading import StoredImage
 from lib.files.values import read_bands
 from lib.inference.jobs import count_pixels
 from lib.plan import choose_factor
@@ -21,7 +24,7 @@ from lib.preprocessing.image import Picture
 from lib.preprocessing.resampling import upsample_cells
 from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory
-from lib.runtime.notices import log_once
+from lib.runtime.notices import log_once, working_on
 from lib.runtime.signals import stop_flag
 from lib.segmenter import Segmenter, segment_with_maps
 from lib.superpixels import Superpixels
@@ -50,6 +53,7 @@ class FeatureReader:
     spixel_size: float
     reader: ImageReader
     _first: tuple[Path, str] | None = None  # the first image, and its bands in words
+    _depths: dict[int, BitDepth] = field(default_factory=dict)  # of the first image and of its extra files
 
     def check_memory(self, files: Iterable[Path]) -> None:
         """Raise an InputError if an image is too large, before it is read."""
@@ -63,8 +67,8 @@ class FeatureReader:
             )
 
     def __call__(self, file: Path, extra: Any = None) -> DescribedImage:
-        with stop_flag.raises_at_once():
-            inputs = read_inputs(Sources(file, self.reader, extra=extra), with_bands=True)
+        with stop_flag.raises_at_once(), working_on(file):
+            inputs = read_inputs(Sources(file, self.reader, extra=extra))
             if inputs.valid is not None and not inputs.valid.any():
                 raise InputError(f"{file} has only transparent or nodata pixels")
             # Transparent pixels are masked, because a white margin would create objects along its edge.
@@ -74,14 +78,20 @@ class FeatureReader:
                 text = "%s is translucent; if its alpha channel is a band, give `bands` 1 2 3 `extra_bands` 4"
                 log_once(logger, "translucent", text, file)
             # Each image has its own scaling, but absolute intensities often define a class.
-            stored = list(inputs.bands.values()) * (3 if len(inputs.bands) == 1 else 1)
-            extras = [] if picture.extra is None else list(np.moveaxis(picture.extra, 2, 0))
+            whole = self.reader.read_whole(file)
+            bands, factor = whole.split_bands(), self._find_factor(0, file, whole)
+            stored = [(each, factor) for each in bands.values()] * (3 if len(bands) == 1 else 1)
+            extras = []
+            if picture.extra is not None:
+                factors = self._find_extra_factors(extra, picture.shape, factor)
+                extras = list(zip(np.moveaxis(picture.extra, 2, 0), factors, strict=False))
             self._check_bands(file, len(stored), len(extras))
             regions, learned, boundaries = self.segment(picture)
-            channels = [*np.moveaxis(picture.rgb, 2, 0), *stored, *extras]
-            statistics = [measure(each) for each in channels for measure in (regions.mean_of, regions.std_of)]
+            channels = [*((each, 1) for each in np.moveaxis(picture.rgb, 2, 0)), *stored, *extras]
+            measures = regions.mean_of, regions.std_of
+            statistics = [scale * measure(each) for each, scale in channels for measure in measures]
             features = np.column_stack([*learned, *statistics])
-            return DescribedImage(regions, features, boundaries, inputs.bands, inputs.inside is not None)
+            return DescribedImage(regions, features, boundaries, bands, inputs.inside is not None)
 
     def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
         """Return superpixels, the mean (S,) of each learned feature, and the boundary map (H, W)."""
@@ -92,6 +102,21 @@ class FeatureReader:
         means = [((overlaps @ each.ravel())[1:] / regions.sizes).astype(np.float32) for each in learned]
         boundaries = upsample_cells(255 * boundaries[..., None], regions.reduced_by, picture.shape)
         return regions, means, np.rint(boundaries[..., 0]).astype(np.uint8)
+
+    def _find_factor(self, idx: int, file: Path, stored: StoredImage) -> float:
+        """Return the factor to the scale of the first image, or from `idx` 1 on, of its extra files."""
+        depth = BitDepth.of(file, stored)
+        return depth.factor_to(self._depths.setdefault(idx, depth))
+
+    def _find_extra_factors(self, extra: ChannelFiles, shape: tuple[int, int], own: float) -> list[float]:
+        """Return the factor of each extra channel. `own` is the factor of the bands of the image."""
+        factors = []
+        for idx, (source, values) in enumerate(extra.read_unresized(shape), start=1):
+            factor = own if source.path == extra.image else 1
+            if isinstance(source, ValueFile) and source.path != extra.image and is_image(source.path):
+                factor = self._find_factor(idx, source.path, DEFAULT_READER.read_whole(source.path))
+            factors += values.shape[2] * [factor]
+        return factors
 
     def _check_bands(self, file: Path, n_bands: int, n_extra: int) -> None:
         found = "1 or 3 bands" if n_bands == 3 else f"{n_bands} bands"

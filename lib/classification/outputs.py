@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+from scipy import ndimage
 from tqdm import tqdm
 
 from lib.classification.classes import Classes
@@ -20,6 +21,7 @@ from lib.classification.tables import Table, average, write_table
 from lib.files.areas import read_pixel_areas
 from lib.files.atomic import atomic_path, check_distinct, real_path
 from lib.files.gdal import is_geotiff
+from lib.files.images import ImageReader
 from lib.inference.jobs import ImageJob
 from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend, label_colors
 from lib.outputs.writing import MAX_PNG_LABEL, write_labels, write_outlines, write_picture
@@ -66,8 +68,10 @@ def classify_images(
             image = reader(job.image, job.extra)
             prediction = _predict(classifier, classes, image)
             name = Path(os.path.relpath(job.image, root)).as_posix()
-            _write_files(prediction, classes, image, job, out_dir, model_name)
-            of_classes[name], of_objects[name] = _measure(prediction, classes, image, job.image)
+            _write_files(prediction, classes, image, job, out_dir, model_name, reader.reader)
+            of_classes[name], of_objects[name] = _measure(
+                prediction, classes, image, job.image, reader.reader
+            )
             n_specks += prediction.n_specks
             del image, prediction  # The next image needs their memory.
         except InputError as error:
@@ -103,11 +107,13 @@ def _predict(classifier: Classifier, classes: Classes, image: DescribedImage) ->
 
 
 def _measure(
-    prediction: Prediction, classes: Classes, image: DescribedImage, file: Path
+    prediction: Prediction, classes: Classes, image: DescribedImage, file: Path, reader: ImageReader
 ) -> tuple[Table, Table]:
     """Return the rows of classes.csv and of objects.csv."""
     indices, objects, names, *_ = prediction
-    areas = read_pixel_areas(file, indices.shape)
+    areas = read_pixel_areas(file, indices.shape, spacing=reader.pixel_spacing)
+    # A margin of nodata or transparent pixels cuts objects as the border of the image does.
+    is_interior = ndimage.binary_erosion(ndimage.binary_fill_holes(indices != OUTSIDE))
     bands = {f"mean_{band}": each for band, each in image.bands.items()}
     rows, cols = np.broadcast_arrays(*np.indices(indices.shape, sparse=True))
     of_classes = {
@@ -122,6 +128,7 @@ def _measure(
         "class": names,
         **areas.measure(objects, len(names)),
         **average(objects, len(names), {"centroid_x": cols, "centroid_y": rows, **bands}),
+        "touches_border": np.isin(range(len(names)), objects[~is_interior]),
     }
     return of_classes, of_objects
 
@@ -133,6 +140,7 @@ def _write_files(
     job: ImageJob,
     out_dir: Path,
     model_name: str,
+    reader: ImageReader,
 ) -> None:
     """Write all files of an image, or none. A map is a PNG file unless it needs the features of TIFF."""
     indices, objects, names, *_ = prediction
@@ -159,4 +167,5 @@ def _write_files(
         write_labels(objects + 1, job.image, model_name, to)
         if outlines := job.files.outlines:
             regions = Superpixels(objects, image_rgb, len(names))
-            write_outlines(regions, job.image, 0, outlines, open_file(outlines), names)
+            of_objects = [(name, colors[classes.names.index(name)]) for name in names]
+            write_outlines(regions, job.image, 0, outlines, open_file(outlines), reader, of_objects)

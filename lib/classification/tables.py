@@ -34,8 +34,9 @@ def write_table(tables: Mapping[str, Table], path: Path) -> None:
         atomic_path(path) as to,
         to.open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file,
     ):
-        # Programs may read the other columns by their position, so the units come last.
-        writer = csv.DictWriter(file, ["image", *sorted(names, key=lambda name: name.startswith("area_"))])
+        # Programs may read the other columns by their position, so the newer ones come last.
+        order = sorted(names, key=lambda name: (name == "touches_border", name.startswith("area_")))
+        writer = csv.DictWriter(file, ["image", *order])
         writer.writeheader()
         for image, table in tables.items():
             for values in zip(*table.values(), strict=True):

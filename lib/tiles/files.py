@@ -63,7 +63,12 @@ def segment_large_image(
             labels, image_rgb = assemble(whole(shape), result.tiles), result.plan_showing(whole(shape))()
             regions = Superpixels(labels, image_rgb, result.n_spixels)
             write_outputs(
-                regions, others, style=options.style, image=job.image, model_name=options.model_name
+                regions,
+                others,
+                style=options.style,
+                image=job.image,
+                model_name=options.model_name,
+                reader=reader,
             )
     return result.n_spixels
 

@@ -392,3 +392,95 @@ def test_the_whole_way_from_clicks_to_areas():
         for kind, class_name, n_objects in ((1, "red", "3"), (2, "blue", "2")):
             assert float(table[name, class_name]["area"]) == pytest.approx(np.sum(classes == kind), rel=0.05)
             assert table[name, class_name]["n_objects"] == n_objects
+
+
+def draw_gray_cells(seed):
+    """Return an image whose cells have the intensities 100 and 220, and the kind of each pixel."""
+    *_, classes = draw_cells(seed)
+    noise = np.random.default_rng(seed).integers(-3, 4, classes.shape)
+    return np.uint8(np.array([20, 100, 220])[classes] + noise), classes
+
+
+def annotate_gray(factor):
+    image, classes = draw_gray_cells(0)
+    tifffile.imwrite("annotated/a.tif", image * factor)
+    Image.fromarray(classes).save("annotated/a.png")
+
+
+def read_objects(image):
+    with open("classes/objects.csv", encoding="utf-8-sig", newline="") as file:
+        return [row for row in csv.DictReader(file) if row["image"] == image]
+
+
+def test_the_same_cells_are_measured_alike_however_they_are_stored(caplog):
+    annotate_gray(np.uint16(257))
+    image, inverting = draw_gray_cells(1)[0], np.tile(np.arange(255, -1, -1, dtype=np.uint16) * 256, (3, 1))
+    files = {
+        "plain.tif": (image, "um", 2, {}),
+        "table.tif": (image, r"\u00B5m", 2, {"colormap": inverting}),
+        "zero_is_white.tif": (image, "Microns", 2, {"photometric": "miniswhite"}),
+        "wide.tif": (image * np.uint16(257), "nanometre", 0.002, {}),
+        "wide_table.tif": (image * np.uint16(257), "mm", 2000, {"colormap": inverting}),
+    }
+    for name, (pixels, unit, count, options) in files.items():
+        scale = {"resolution": (count, count), "metadata": {"unit": unit}}
+        tifffile.imwrite(f"others/{name}", pixels, imagej=True, **scale, **options)
+    classify("--label_maps=classes")
+    assert "common scale" not in caplog.text
+    expected = read_objects("plain.tif")
+    assert [float(row["mean_1"]) for row in expected] == pytest.approx([100, 100, 220, 220], abs=5)
+    for name, (pixels, *_) in files.items():
+        np.testing.assert_array_equal(
+            *(Image.open(f"classes/objects/{each[:-4]}.png") for each in (name, "plain.tif"))
+        )
+        for row, plain in zip(read_objects(name), expected, strict=True):
+            assert row["class"] == plain["class"]
+            assert float(row["area_um2"]) == pytest.approx(int(plain["n_pixels"]) / 4)
+            assert float(row["mean_1"]) == pytest.approx(
+                float(plain["mean_1"]) * (257 if pixels.itemsize > 1 else 1)
+            )
+
+
+def test_values_without_a_common_scale_are_compared_as_stored_with_a_warning(caplog):
+    annotate_gray(np.uint8(1))
+    image, classes = draw_gray_cells(1)
+    for dtype in ("float32", "uint16"):
+        tifffile.imwrite(f"others/{dtype}.tif", image.astype(dtype))
+    classify("--label_maps=classes")
+    assert "float32.tif has floats, so no common scale" in caplog.text
+    assert "uint16.tif has 16 bits but no value above 223" in caplog.text
+    assert np.mean(np.asarray(Image.open("classes/masks/uint16.png")) == classes) > 0.98
+
+
+def test_extra_channels_of_another_bit_depth_are_on_the_same_scale():
+    Path("heat").mkdir()
+    for seed, (path, factor) in enumerate({"annotated/a": np.uint16(257), "others/b": np.uint8(1)}.items()):
+        heat, classes = draw_gray_cells(seed)
+        tifffile.imwrite(f"{path}.tif", np.uint8(50 + 100 * (classes > 0)))
+        Image.fromarray(heat * factor).save(f"heat/{path[-1]}.png")
+    Image.fromarray(draw_gray_cells(0)[1]).save("annotated/a.png")
+    classify("--label_maps=classes", "--extra=heat")
+    assert np.mean(np.asarray(Image.open("classes/masks/b.png")) == classes) > 0.96  # A cell has 5 %.
+
+
+def test_objects_have_the_given_scale_a_border_flag_and_the_colors_of_the_overlay():
+    annotate(0)
+    classes = np.zeros((72, 96), np.uint8)
+    classes[:16, 8:24], classes[32:48, 8:24], classes[32:48, 64:80] = 1, 2, 1
+    pixels = np.uint8(np.dstack([COLORS[classes], np.full(classes.shape, 255)]))
+    pixels[:, 80:, 3] = pixels[40, 16, 3] = 0  # a margin, and a hole in the inner object
+    scale = {"PhysicalSizeX": 7, "PhysicalSizeY": 7}
+    tifffile.imwrite("others/a.tif", pixels, photometric="rgb", ome=True, metadata=scale)
+    classify("--pixel_spacing=250nm", "--save_outlines")
+    rows = read_objects("a.tif")
+    assert [(row["class"], row["touches_border"]) for row in rows] == [
+        *(2 * [("class 7", "True")]),
+        ("class 14", "False"),
+    ]
+    assert list(rows[0])[-3:] == ["area_unit", "area_um2", "touches_border"]
+    assert all(float(row["area_um2"]) == int(row["n_pixels"]) / 16 for row in rows)
+    overlay = np.asarray(Image.open("classes/overlays/a.png")).reshape(-1, 3).tolist()
+    features = json.loads(Path("classes/outlines/a.geojson").read_text())["features"]
+    colors = [each["properties"]["classification"]["color"] for each in features]
+    assert colors[0] == colors[1] != colors[2]
+    assert all(color in overlay for color in colors)  # The legend shows them without a tint.
