@@ -61,8 +61,10 @@ def read(
         nodata = page.tags.valueof(NODATA_TAG)
         check_size(_shape_of(tiff))
         pictures = [each for each in tiff.series if not (each.keyframe.is_mask or each.keyframe.is_reduced)]
-        # The series of an OME file include the other images of its set.
-        pictures = [each for each in pictures if each.is_multifile or each.keyframe.parent is tiff]
+        if tiff.is_ome:  # Its series include the other images of its set.
+            pictures = [
+                each for each in pictures if any(getattr(part, "parent", None) is tiff for part in each)
+            ]
         n_pages = sum(each.size // each.keyframe.size for each in pictures)
         kind = page.shape, page.dtype
         alike = [each for each in pictures if (each.keyframe.shape, each.keyframe.dtype) == kind]
