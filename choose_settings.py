@@ -50,7 +50,7 @@ def build_parser() -> argparse.ArgumentParser:
         help="use your own images with ground truth, from a folder or zip file; if it has split "
         "folders, only val is used",
     )
-    cli.add_shared(data, "davis2017_root")
+    cli.add_shared(data, "davis_root")
     cli.add_shared(parser, *cli.FOLDER_OPTIONS, "davis_optflow_folder", "optflow_method", "device")
     text = "A composite needs the channels that it was trained on. A base model uses them without training."
     group = parser.add_argument_group("extra channels of --data_root", text)
@@ -62,10 +62,10 @@ def build_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> lib.ChosenSettings:
     args = build_parser().parse_args(argv)
-    splits = {"bsds_root": ["val"], "data_root": [], "davis2017_root": [args.davis_split]}
+    splits = {"bsds_root": ["val"], "data_root": [], "davis_root": [args.davis_split]}
     sources = [source for source in splits if getattr(args, source) is not None]
     if len(sources) != 1:
-        raise InputError("give one of --bsds_root, --data_root and --davis2017_root")
+        raise InputError("give one of --bsds_root, --data_root and --davis_root")
     if str(args.weights) == NO_NETWORK:
         raise InputError(f"--weights {NO_NETWORK}: expected a checkpoint to store the settings in")
     loaded = load_checked_model(args)
@@ -84,7 +84,7 @@ def main(argv: Sequence[str] | None = None) -> lib.ChosenSettings:
         dataset = take_split(dataset, "tuning", FOR_TUNING)
         dataset.extras = cli.check_channels(args, loaded, dataset.extras)
     lib.warn_of_training_images({args.weights.name: args.weights}, dataset, "validation data")
-    figure = "mean_iou" if args.davis2017_root else "asa"
+    figure = "mean_iou" if args.davis_root else "asa"
     return lib.choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out)
 
 
@@ -97,11 +97,9 @@ def load_checked_model(args: argparse.Namespace) -> lib.LoadedModel:
                 f"--davis_optflow_folder is for a composite model, but {args.weights} is a base model"
             )
         return loaded
-    has_flow = args.davis2017_root and args.davis_optflow_folder
+    has_flow = args.davis_root and args.davis_optflow_folder
     if lib.reads_flow(loaded.model, loaded.scales) and not has_flow:
-        raise InputError(
-            f"{args.weights} is a composite model; give --davis2017_root and --davis_optflow_folder"
-        )
+        raise InputError(f"{args.weights} is a composite model; give --davis_root and --davis_optflow_folder")
     args.comp_model_weights, args.deepfdim, args.optflow_deepfdim = args.weights, None, None
     return cli.load_composite(args)
 

@@ -34,7 +34,7 @@ DEFAULT_PRESET = PRESETS[-1]
 CHECKSUM = "source_checksum"  # attribute of an HDF5 flow file
 
 EXAMPLES = (
-    "python %(prog)s --davis2017_root DAVIS2017 --out_dir optflow_dis",
+    "python %(prog)s --davis_root DAVIS2017 --out_dir optflow_dis",
     "python %(prog)s --video clip.mp4 --consistency_check",
     "python %(prog)s --flow_files raft --method raft --video_name clip",
 )
@@ -66,16 +66,13 @@ class ArchiveReport(NamedTuple):
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(
         __doc__,
-        usage="(--davis2017_root | --frames | --video | --flow_files) PATH [options]",
+        usage="(--davis_root | --frames | --video | --flow_files) PATH [options]",
         examples=EXAMPLES,
     )
     inputs = parser.add_argument_group("input")
     sources = inputs.add_mutually_exclusive_group(required=True)
-    sources.add_argument(
-        "--davis2017_root",
-        type=existing_dir,
-        help="read DAVIS 2016 or 2017 from the folder that contains DAVIS/; frames are resized to 854x480",
-    )
+    davis = "read DAVIS 2016 or 2017 from the folder that contains DAVIS/; frames are resized to 854x480"
+    cli.add_shared(sources, "davis_root", help=davis)
     sources.add_argument(
         "--frames",
         type=existing_dir,
@@ -173,8 +170,8 @@ def main(argv: Sequence[str] | None = None) -> list[ArchiveReport]:
 
 
 def _check_options(args: argparse.Namespace) -> None:
-    if args.davis_split is not None and args.davis2017_root is None:
-        raise InputError("--davis_split needs --davis2017_root")
+    if args.davis_split is not None and args.davis_root is None:
+        raise InputError("--davis_split needs --davis_root")
     cli.image_reader(args).check()
     if args.frames is None and (args.value_range is not None or args.bands is not None):
         raise InputError("--value_range and --bands need --frames")
@@ -260,13 +257,11 @@ def _starts_alike(archive: lib.FlowArchive, source: Source) -> bool:
 
 def _find_videos(args: argparse.Namespace, preset: str) -> list[Source]:
     videos = []
-    if args.davis2017_root:
+    if args.davis_root:
         from lib.datasets import davis
 
-        names = (
-            None if args.davis_split is None else davis.read_split(args.davis_split, root=args.davis2017_root)
-        )
-        frames = davis.find_frames(args.davis2017_root, names, named_in=f"--davis_split {args.davis_split}")
+        names = None if args.davis_split is None else davis.read_split(args.davis_split, root=args.davis_root)
+        frames = davis.find_frames(args.davis_root, names, named_in=f"--davis_split {args.davis_split}")
         for name, files in frames.items():
             videos.append((lib.video_of_images(name, files, frame_shape=davis.common_shape(files[0])), files))
     for path in args.frames or args.video or ():

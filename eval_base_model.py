@@ -25,7 +25,7 @@ EXAMPLES = (
     "python %(prog)s --data_root data --extra depth --out_dir scores",
 )
 MAIN_OPTIONS = (
-    *("bsds_root", "data_root", "labels", "ignore_label", "davis2017_root", "davis_split", "extra"),
+    *("bsds_root", "data_root", "labels", "ignore_label", "davis_root", "davis_split", "extra"),
     *("base_model_weights", "nspix", "compare", "metrics", "limit", "out_dir", "device"),
 )
 
@@ -33,7 +33,7 @@ MAIN_OPTIONS = (
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(
         __doc__,
-        usage="[--bsds_root DIR | --davis2017_root DIR | --data_root DIR] [options]",
+        usage="[--bsds_root DIR | --davis_root DIR | --data_root DIR] [options]",
         examples=EXAMPLES,
         main_options=MAIN_OPTIONS,
     )
@@ -53,7 +53,7 @@ def build_parser() -> argparse.ArgumentParser:
         help="evaluate on your own images with ground truth, from a folder or zip file; if it has split "
         "folders, only test is used",
     )
-    cli.add_shared(data, *cli.FOLDER_OPTIONS, "davis2017_root")
+    cli.add_shared(data, *cli.FOLDER_OPTIONS, "davis_root")
     default = f"trained_models/{DEFAULT_BASE_WEIGHTS.name}"
     cli.add_shared(model, "base_model_weights", default=None, stored=default)
     text = f"The model is evaluated on RGB alone, and with these channels in the row {TRAINING_FREE}."
@@ -69,18 +69,18 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
     chosen = {
         "bsds_root": args.bsds_root,
         "data_root": args.data_root,
-        "davis2017_root": cli.uses_davis(args),
+        "davis_root": cli.uses_davis(args),
     }
     if cli.channel_options(args) is None:
         if args.extra_weight is not None:
             raise InputError("--extra_weight needs --extra or --extra_bands")
-    elif chosen["bsds_root"] or chosen["davis2017_root"]:
+    elif chosen["bsds_root"] or chosen["davis_root"]:
         raise InputError(
             "only --data_root can have extra channels; evaluate BSDS500 and DAVIS in another run"
         )
     sets = [open_set(args, folder) for folder, is_chosen in chosen.items() if is_chosen]
     if not sets:
-        raise InputError("no dataset to evaluate: give --bsds_root, --data_root or --davis2017_root")
+        raise InputError("no dataset to evaluate: give --bsds_root, --data_root or --davis_root")
     keep_resumed_models(args)
     args.base_model_weights = args.base_model_weights or DEFAULT_BASE_WEIGHTS
     name = "ssn_pix" if str(args.base_model_weights) == NO_NETWORK else "base"

@@ -29,11 +29,11 @@ from lib.runtime.errors import InputError
 logger = logging.getLogger(__name__)
 
 EXAMPLES = (
-    "python %(prog)s --davis2017_root DAVIS2017 --davis_optflow_folder optflow",
+    "python %(prog)s --davis_root DAVIS2017 --davis_optflow_folder optflow",
     "python %(prog)s --data_root data --extra depth",
 )
 MAIN_OPTIONS = (
-    *("data_root", "ignore_label", "davis2017_root", "davis_optflow_folder", "davis_split"),
+    *("data_root", "ignore_label", "davis_root", "davis_optflow_folder", "davis_split"),
     *(
         "comp_model_weights",
         "extra",
@@ -49,7 +49,7 @@ MAIN_OPTIONS = (
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(
         __doc__,
-        usage="[--davis2017_root DIR | --data_root DIR] [options]",
+        usage="[--davis_root DIR | --data_root DIR] [options]",
         examples=EXAMPLES,
         main_options=MAIN_OPTIONS,
     )
@@ -60,7 +60,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     data.add_argument("--data_root", type=Path, help=root)
     cli.add_shared(data, *cli.FOLDER_OPTIONS)
-    cli.add_shared(data, "davis2017_root", "davis_optflow_folder", "optflow_method")
+    cli.add_shared(data, "davis_root", "davis_optflow_folder", "optflow_method")
     composite = f"trained_models/{DEFAULT_COMPOSITE_WEIGHTS.name} for optical flow, no composite for --extra"
     cli.add_shared(model, "comp_model_weights", default=None, stored=composite)
     base = (
@@ -78,15 +78,14 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
     check_evaluation_args(args)
     if not (args.data_root or (cli.uses_davis(args) and args.davis_optflow_folder)):
         raise InputError(
-            "no dataset to evaluate: give --davis2017_root and --davis_optflow_folder, or --data_root and "
-            "--extra"
+            "no dataset to evaluate: give --davis_root and --davis_optflow_folder, or --data_root and --extra"
         )
     keep_resumed_models(args)
     if args.comp_model_weights is None and not args.data_root:
         args.comp_model_weights = DEFAULT_COMPOSITE_WEIGHTS
     # Loading a composite completes the options of the extra channels, so it precedes opening the images.
     composite = cli.load_composite(args) if args.comp_model_weights else None
-    images = open_set(args, "data_root" if args.data_root else "davis2017_root")
+    images = open_set(args, "data_root" if args.data_root else "davis_root")
 
     if composite is None:
         args.base_model_weights = args.base_model_weights or DEFAULT_BASE_WEIGHTS

@@ -37,8 +37,8 @@ Click = tuple[int, int, bool]  # The row, the column, and whether the click is p
 
 EXAMPLES = (
     "%(prog)s --images images --masks masks",
-    "%(prog)s --davis2017_root DAVIS2017 --compare",
-    "%(prog)s --davis2017_root DAVIS2017 --weights fast_flow",
+    "%(prog)s --davis_root DAVIS2017 --compare",
+    "%(prog)s --davis_root DAVIS2017 --weights fast_flow",
 )
 
 
@@ -155,7 +155,7 @@ def list_samples(args: argparse.Namespace) -> dict[str, tuple[Path, Path]]:
         if not images:
             raise ValueError(f"{args.images} contains no images")
         return {name: (image, masks[name]) for name, image in images.items()}
-    root = args.davis2017_root / "DAVIS"
+    root = args.davis_root / "DAVIS"
     frames = {frame.parent.name: frame for frame in sorted(root.glob(f"JPEGImages/480p/*/{FRAME}.jpg"))}
     videos = read_split(str(args.videos), parameter="videos") if args.videos else frames
     names = [name for name in frames if name in videos]
@@ -173,14 +173,17 @@ def list_images(folder: Path) -> dict[str, Path]:
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(
         __doc__,
-        usage="[--images DIR --masks DIR | --davis2017_root DIR] [options]",
+        usage="[--images DIR --masks DIR | --davis_root DIR] [options]",
         examples=EXAMPLES,
         prog="python -m benchmarks.benchmark_clicks",
     )
     data = parser.add_mutually_exclusive_group(required=True)
     data.add_argument("--images", type=existing_dir, help="evaluate on this folder of images")
     data.add_argument(
-        "--davis2017_root", type=Path, help="evaluate on DAVIS, from the folder that contains DAVIS/"
+        "--davis_root",
+        "--davis2017_root",
+        type=Path,
+        help="evaluate on DAVIS, from the folder that contains DAVIS/",
     )
     parser.add_argument(
         "--masks", type=existing_dir, help="read the ground truth of --images from this folder"
@@ -210,7 +213,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[list[float]]]:
     segmenter = Segmenter.from_checkpoint(args.weights)
     with_flow = reads_flow(segmenter.model, segmenter.scales)
     if with_flow and args.images:
-        parser.error("a flow model needs the neighboring frames; use --davis2017_root instead of --images")
+        parser.error("a flow model needs the neighboring frames; use --davis_root instead of --images")
     results: dict[str, list[list[float]]] = {"select": []}
     times = []
     for name, (image_file, mask_file) in samples.items():

@@ -38,7 +38,7 @@ from ssn_superpixels import Segmenter, shipped_weights
 logger = logging.getLogger(__name__)
 
 EXAMPLES = (
-    "%(prog)s --davis2017_root DAVIS2017 --bsds_root BSR --nspix 200",
+    "%(prog)s --davis_root DAVIS2017 --bsds_root BSR --nspix 200",
     "%(prog)s --image image.jpg --methods fast slic",
 )
 
@@ -59,13 +59,16 @@ class Pretrained(Baseline):
 def build_parser() -> cli.Parser:
     parser = cli.Parser(
         __doc__,
-        usage="[--davis2017_root DIR | --image FILE ...] [--bsds_root DIR] [options]",
+        usage="[--davis_root DIR | --image FILE ...] [--bsds_root DIR] [options]",
         examples=EXAMPLES,
         prog="python -m benchmarks.benchmark_methods",
     )
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
-        "--davis2017_root", type=Path, help="time 8 frames of DAVIS, from the folder that contains DAVIS/"
+        "--davis_root",
+        "--davis2017_root",
+        type=Path,
+        help="time 8 frames of DAVIS, from the folder that contains DAVIS/",
     )
     source.add_argument("--image", type=Path, nargs="+", help="time these images instead of DAVIS frames")
     parser.add_argument(
@@ -101,15 +104,15 @@ def main(argv: Sequence[str] | None = None) -> None:
     args = parser.parse_args(argv)
     try:
         dataset = BSDSDataset(args.bsds_root, "test") if args.bsds_root else None
-        if args.davis2017_root:
-            files = sorted(args.davis2017_root.glob("DAVIS/JPEGImages/480p/*/00012.jpg"))[:N_TIMED_IMAGES]
+        if args.davis_root:
+            files = sorted(args.davis_root.glob("DAVIS/JPEGImages/480p/*/00012.jpg"))[:N_TIMED_IMAGES]
         else:
             files = args.image or (dataset.image_files[:N_TIMED_IMAGES] if dataset else [])
         images = [read_image(file) for file in files]
     except (InputError, OSError) as error:
         parser.error(with_options(str(error)))
     if not images:
-        parser.error("no images to time; give --image, --bsds_root, or a --davis2017_root with DAVIS/")
+        parser.error("no images to time; give --image, --bsds_root, or a --davis_root with DAVIS/")
     methods = load_methods(args.methods, args.reduce)
     if not methods:
         parser.error("none of the --methods is installed")

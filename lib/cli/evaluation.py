@@ -45,7 +45,7 @@ _FOR_IMAGES_ALONE = ("bsds_root", "data_root", "metrics", "eval_iou_ignore_backg
 class _Evaluation:
     """What is scored, and how."""
 
-    eval_on_davis = option("evaluate on DAVIS; default: True if --davis2017_root is given", **BOOL)
+    eval_on_davis = option("evaluate on DAVIS; default: True if --davis_root is given", **BOOL)
     compare = option(
         "also evaluate these methods: slic (scikit-image), seeds and lsc (OpenCV), ssn_pix (no network), "
         "grid, a pretrained model such as base, a checkpoint, or a folder with PNG, NPY or CSV label maps "
@@ -109,16 +109,16 @@ def check_evaluation_args(args: argparse.Namespace) -> None:
     for name in ("resume", "overwrite"):
         if getattr(args, name) and args.out_dir is None:
             raise InputError(f"--{name} needs --out_dir")
-    if args.max_frames is not None and args.davis2017_root is None:
-        raise InputError("--max_frames needs --davis2017_root")
+    if args.max_frames is not None and args.davis_root is None:
+        raise InputError("--max_frames needs --davis_root")
     if not args.video_metrics:
         return
     for name in _FOR_IMAGES_ALONE:
         if getattr(args, name, None):
             raise InputError(f"--{name} cannot be used with --video_metrics")
-    if args.davis2017_root is None or args.eval_on_davis is False:
+    if args.davis_root is None or args.eval_on_davis is False:
         raise InputError(
-            "--video_metrics evaluates on DAVIS; give --davis2017_root, and omit --eval_on_davis False"
+            "--video_metrics evaluates on DAVIS; give --davis_root, and omit --eval_on_davis False"
         )
     if n_ranks() > 1:
         raise InputError("--video_metrics needs a single process, without torchrun")

@@ -137,7 +137,11 @@ class _Shared:
         type=number(int),
         metavar="LABEL",
     )
-    davis2017_root = option("read DAVIS 2016 or 2017 from the folder that contains DAVIS/", type=existing_dir)
+    davis_root = option(
+        "read DAVIS 2016 or 2017 from the folder that contains DAVIS/",
+        aliases=["--davis2017_root"],
+        type=existing_dir,
+    )
     davis_split = option(
         "evaluate on these DAVIS videos: train, val, test, or a text file with one video per line"
     )
@@ -317,10 +321,10 @@ def channel_names(args: argparse.Namespace) -> list[str]:
 
 
 def uses_davis(args: argparse.Namespace) -> bool:
-    """Return `--eval_on_davis`; if it is not given, `--davis2017_root` says so."""
-    if args.eval_on_davis and args.davis2017_root is None:
-        raise InputError("--eval_on_davis needs --davis2017_root")
-    return args.davis2017_root is not None and args.eval_on_davis is not False
+    """Return `--eval_on_davis`; if it is not given, `--davis_root` says so."""
+    if args.eval_on_davis and args.davis_root is None:
+        raise InputError("--eval_on_davis needs --davis_root")
+    return args.davis_root is not None and args.eval_on_davis is not False
 
 
 def open_dataset(
@@ -336,9 +340,9 @@ def open_dataset(
             raise InputError(f"--{name} needs --data_root")
     if folder == "bsds_root":
         return lib.BSDSDataset(args.bsds_root, *splits)
-    if folder == "davis2017_root":
+    if folder == "davis_root":
         return lib.DAVISDataset(
-            args.davis2017_root,
+            args.davis_root,
             *splits,
             optflow_folder=getattr(args, "davis_optflow_folder", None),
             optflow_method=getattr(args, "optflow_method", None),

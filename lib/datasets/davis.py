@@ -35,8 +35,8 @@ class DAVISDataset(FileDataset):
 
     Expects this tree; frames and masks are paired by name, and hidden files are ignored::
 
-        <davis2017_root>/DAVIS/JPEGImages/480p/<video>/00000.jpg
-        <davis2017_root>/DAVIS/Annotations/480p/<video>/00000.png
+        <davis_root>/DAVIS/JPEGImages/480p/<video>/00000.jpg
+        <davis_root>/DAVIS/Annotations/480p/<video>/00000.png
 
     `split` is "train" (45 videos), "val" (15), "test" (30), or a text file that names one video a line.
     "train" and "val" divide the official training list, and "test" is the official validation list. The lists
@@ -56,7 +56,7 @@ class DAVISDataset(FileDataset):
 
     def __init__(
         self,
-        davis2017_root: Path,
+        davis_root: Path,
         split: str,
         *,
         optflow_folder: Path | None = None,
@@ -64,23 +64,20 @@ class DAVISDataset(FileDataset):
         max_frames: int | None = None,
         parameter: str = "davis_split",
     ) -> None:
-        videos = read_split(split, parameter=parameter, root=davis2017_root)
+        videos = read_split(split, parameter=parameter, root=davis_root)
         if optflow_folder is not None and split in ("train", "val") and parameter != "davis_split":
-            videos = _videos_with_flow(videos, davis2017_root, Path(optflow_folder), optflow_method, split)
-        frames_of_videos = find_frames(davis2017_root, videos, named_in=f"`{parameter}` {split}")
+            videos = _videos_with_flow(videos, davis_root, Path(optflow_folder), optflow_method, split)
+        frames_of_videos = find_frames(davis_root, videos, named_in=f"`{parameter}` {split}")
         self.max_frames = max_frames
         # These lengths count all frames, including those beyond `max_frames`.
         self.video_lengths = {video: len(frames) for video, frames in frames_of_videos.items()}
         self.image_files = [frame for frames in frames_of_videos.values() for frame in frames[:max_frames]]
-        mask_root = Path(davis2017_root, "DAVIS", "Annotations", self.image_files[0].parents[1].name)
+        mask_root = Path(davis_root, "DAVIS", "Annotations", self.image_files[0].parents[1].name)
         self.label_files = [[mask_root / f"{self.name_of(frame)}.png"] for frame in self.image_files]
         missing = [file for (file,) in self.label_files if not file.is_file()]
         if missing:
-            text = (
-                f"{davis2017_root}: {len(missing)} frames have no mask; the first missing file is "
-                f"{missing[0]}"
-            )
-            raise InputError(text, parameter="davis2017_root")
+            text = f"{davis_root}: {len(missing)} frames have no mask; the first missing file is {missing[0]}"
+            raise InputError(text, parameter="davis_root")
         self.frame_shape = common_shape(self.image_files[0])
         if optflow_folder is not None:
             archives = find_archives(Path(optflow_folder), videos, optflow_method)
@@ -134,18 +131,18 @@ def read_object_numbers(file: Path, shape: tuple[int, int]) -> np.ndarray:
 
 
 def find_frames(
-    davis2017_root: Path, videos: list[str] | None = None, *, named_in: str = ""
+    davis_root: Path, videos: list[str] | None = None, *, named_in: str = ""
 ) -> dict[str, list[Path]]:
     """List the frames of the given videos, or of all videos, in order.
 
     An error about a missing video says that it is `named_in` an option or a file.
     """
-    candidates = [Path(davis2017_root, "DAVIS", "JPEGImages", name) for name in _RESOLUTIONS]
+    candidates = [Path(davis_root, "DAVIS", "JPEGImages", name) for name in _RESOLUTIONS]
     frame_root = next(filter(Path.is_dir, candidates), None)
     if frame_root is None:
         advice = f"only the resolutions {', '.join(_RESOLUTIONS)} are supported"
         advice = advice if candidates[0].parent.is_dir() else "give the folder that contains DAVIS"
-        raise InputError(f"{davis2017_root}: no folder {candidates[0]}; {advice}", parameter="davis2017_root")
+        raise InputError(f"{davis_root}: no folder {candidates[0]}; {advice}", parameter="davis_root")
     if frame_root != candidates[0]:
         log_once(
             logger, frame_root, "the frames in %s are resized to %s", frame_root, size_text(_FRAME_SHAPE)
@@ -154,7 +151,7 @@ def find_frames(
         videos = [folder.name for folder in list_folders(frame_root)]
     missing = [video for video in videos if not list_visible(frame_root / video, "*.jpg")]
     if missing:
-        val_list = Path(davis2017_root, "DAVIS", "ImageSets", "480p", "val.txt")
+        val_list = Path(davis_root, "DAVIS", "ImageSets", "480p", "val.txt")
         advice = f"; for DAVIS 2016, give a list such as {val_list}" if val_list.is_file() else ""
         raise InputError(
             f"{named_in} names videos without *.jpg in {frame_root}: {', '.join(missing)}{advice}"

@@ -13,6 +13,8 @@ def read_run(path: Path) -> dict[str, Any]:
     checkpoint = read_checkpoint(path)
     if checkpoint.get("best_scores"):  # Early versions stored only the scores of the best validation.
         checkpoint["scores"] = [checkpoint["best_scores"]]
+    if "davis2017_root" in checkpoint.get("options", {}):  # the name up to version 1.13.0
+        checkpoint["options"]["davis_root"] = checkpoint["options"].pop("davis2017_root")
     for name, value in checkpoint.get("options", {}).items():
         if isinstance(value, str) and value.startswith("["):  # Version 1.1.0 stored lists as text.
             checkpoint["options"][name] = json.loads(value.replace("'", '"'))

@@ -110,7 +110,7 @@ def test_pretrained_models_by_name(argv, caplog):
 
 def test_object_iou_has_a_standard_error_over_videos(davis_root, caplog):
     caplog.set_level("INFO")
-    argv = [f"--davis2017_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}", "--nspix=3"]
+    argv = [f"--davis_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}", "--nspix=3"]
     argv += [
         "--base_model_weights=none",
         "--eval_iou_ignore_background",

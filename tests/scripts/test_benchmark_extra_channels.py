@@ -53,5 +53,5 @@ def test_baseline_of_a_composite_is_its_own_base_model():
 def test_ablations_do_not_default_to_the_test_split(tmp_path, monkeypatch, options, split):
     opened = []
     monkeypatch.setattr(benchmark, "read_davis", lambda root, file: opened.append(file.name) or [])
-    benchmark.main([f"--davis2017_root={tmp_path}", *options])
+    benchmark.main([f"--davis_root={tmp_path}", *options])
     assert opened == [split]

@@ -66,7 +66,7 @@ def test_fast_slic_uses_avx2_if_available_and_the_threads_of_pytorch(monkeypatch
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [([], "no images"), (["--davis2017_root=."], "no images"), (["--image=missing.jpg"], "missing.jpg")],
+    [([], "no images"), (["--davis_root=."], "no images"), (["--image=missing.jpg"], "missing.jpg")],
 )
 def test_missing_images_are_reported(options, message, capsys):
     with pytest.raises(SystemExit):

@@ -56,7 +56,7 @@ def test_a_flow_model_selects_a_camouflaged_object_in_the_benchmark(tmp_path, ca
     for idx in range(3):
         shutil.copy(REPO_ROOT / f"demo/clip/{idx:05}.jpg", frame_dir / f"{idx + 11:05}.jpg")
     shutil.copy(REPO_ROOT / "demo/clip_mask.png", mask_dir / "00012.png")
-    options = [f"--davis2017_root={tmp_path}", "--weights=fast_flow"]
+    options = [f"--davis_root={tmp_path}", "--weights=fast_flow"]
     (ious,) = benchmark_clicks.main(options)["select"]
     assert ious[0] > 0.7
     with pytest.raises(SystemExit):

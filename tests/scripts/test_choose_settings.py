@@ -53,7 +53,7 @@ def test_composite_of_depth(base_weights, own_data, tmp_path, capsys):
     assert read_checkpoint(weights)["has_chosen_settings"]
 
 
-ONE_SOURCE = "give one of --bsds_root, --data_root and --davis2017_root"
+ONE_SOURCE = "give one of --bsds_root, --data_root and --davis_root"
 
 
 @pytest.mark.parametrize(

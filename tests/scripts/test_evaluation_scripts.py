@@ -84,7 +84,7 @@ def test_weights_are_named_and_those_of_a_training_are_not_forgotten(
 
 
 def test_limit_metrics_and_resume(base_argv, bsds_root, davis_root, tmp_path, capsys):
-    argv = [*base_argv, f"--davis2017_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}"]
+    argv = [*base_argv, f"--davis_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}"]
     argv += [f"--out_dir={tmp_path / 'o'}", "--nspix=24", "--metrics", "src", "asa", "--limit=1"]
     eval_base_model.main(argv)
     with (tmp_path / "o/scores.csv").open() as file:
@@ -104,7 +104,7 @@ def test_composite_beside_its_base(
     davis_root, optflow_folder, base_weights, composite_weights, tmp_path, caplog, capsys
 ):
     caplog.set_level("INFO")
-    argv = [f"--davis2017_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}", "--nspix=24"]
+    argv = [f"--davis_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}", "--nspix=24"]
     argv += [f"--davis_optflow_folder={optflow_folder}", f"--comp_model_weights={composite_weights}"]
     argv += [f"--base_model_weights={base_weights}", "--nworkers=0", "--device=cpu", "--max_frames=1"]
     written = ["--eval_on_davis", "True", f"--out_dir={tmp_path / 'o'}"]
@@ -125,7 +125,7 @@ def test_composite_beside_its_base(
 @pytest.fixture
 def flow_argv(davis_root, optflow_folder):
     """Options that score one frame of each video. The last one is only for the composite script."""
-    argv = [f"--davis2017_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}", "--max_frames=1"]
+    argv = [f"--davis_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}", "--max_frames=1"]
     argv += ["--nspix=24", "--metrics=compactness", "--nworkers=0", "--device=cpu"]
     return [*argv, f"--davis_optflow_folder={optflow_folder}"]
 
@@ -225,7 +225,7 @@ def test_evaluation_without_a_folder_leaves_no_files(base_argv, tmp_path, monkey
         (["--nspix", "24", "9999"], "--nspix 9999 .*5520 pixels of 100"),
         (["--extra_weight=2"], "--extra_weight needs --extra"),
         (["--extra=depth"], "only --data_root can have extra channels"),
-        (["--max_frames=2"], "--max_frames needs --davis2017_root"),
+        (["--max_frames=2"], "--max_frames needs --davis_root"),
         (["--video_metrics"], "--bsds_root cannot be used with --video_metrics"),
     ],
 )

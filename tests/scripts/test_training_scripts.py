@@ -56,7 +56,7 @@ def composite_options(davis_root, optflow_folder, base_weights):
     """The options of a short composite training."""
     both = davis_root / "both.txt"
     return {
-        "davis2017_root": davis_root,
+        "davis_root": davis_root,
         "davis_optflow_folder": optflow_folder,
         "davis_train_split": both,
         "davis_val_split": both,

@@ -211,7 +211,7 @@ def test_both_losses_fall(tmp_path):
 @pytest.fixture
 def flow_options(davis_root, optflow_folder, tmp_path):
     both = davis_root / "both.txt"
-    data = f"--davis2017_root={davis_root} --davis_optflow_folder={optflow_folder}"
+    data = f"--davis_root={davis_root} --davis_optflow_folder={optflow_folder}"
     splits = f"--davis_train_split={both} --davis_val_split={both}"
     short = "--recipe=cpu --train_iter=2 --batchsize=2 --crop_size=96 --val_nspix=8 --device=cpu"
     return f"{data} {splits} {short} --out_dir={tmp_path / 'log'}".split()
