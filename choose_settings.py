@@ -12,7 +12,7 @@ from typing import Any
 
 import lib
 from lib import cli
-from lib.cli.datasets import take_split
+from lib.cli.datasets import open_flow, take_split
 from lib.cli.types import existing_dir, weight_file
 from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
@@ -83,6 +83,8 @@ def main(argv: Sequence[str] | None = None) -> lib.ChosenSettings:
 
         dataset = take_split(dataset, "tuning", FOR_TUNING)
         dataset.extras = cli.check_channels(args, loaded, dataset.extras)
+    elif loaded.kind == COMPOSITE:
+        open_flow(args, loaded.model, dataset)
     lib.warn_of_training_images({args.weights.name: args.weights}, dataset, "validation data")
     figure = "mean_iou" if args.davis_root else "asa"
     return lib.choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out)
@@ -97,9 +99,9 @@ def load_checked_model(args: argparse.Namespace) -> lib.LoadedModel:
                 f"--davis_optflow_folder is for a composite model, but {args.weights} is a base model"
             )
         return loaded
-    has_flow = args.davis_root and args.davis_optflow_folder
-    if lib.reads_flow(loaded.model, loaded.scales) and not has_flow:
-        raise InputError(f"{args.weights} is a composite model; give --davis_root and --davis_optflow_folder")
+    if lib.reads_flow(loaded.model, loaded.scales) and not args.davis_root:
+        advice = "give --davis_root, or train on your own videos with --choose_settings"
+        raise InputError(f"{args.weights} is a composite model for optical flow; {advice}")
     args.comp_model_weights, args.deepfdim, args.optflow_deepfdim = args.weights, None, None
     return cli.load_composite(args)
 

@@ -1,4 +1,4 @@
-"""Evaluate a composite model on DAVIS 2016 or 2017, or on your own images, compared with its base model.
+"""Evaluate a composite model on DAVIS 2016 or 2017, or on your own data, compared with its base model.
 
 The rows are base (RGB alone), training_free (the base model with the flow or the extra channels) and
 composite. With --extra, the last row needs --comp_model_weights.
@@ -15,6 +15,7 @@ from typing import Any
 
 import lib
 from lib import cli
+from lib.cli.datasets import check_composite_data, open_flow
 from lib.cli.evaluation import (
     TRAINED,
     add_evaluation_args,
@@ -29,11 +30,12 @@ from lib.runtime.errors import InputError
 logger = logging.getLogger(__name__)
 
 EXAMPLES = (
-    "python %(prog)s --davis_root DAVIS2017 --davis_optflow_folder optflow",
+    "python %(prog)s --davis_root DAVIS2017",
+    "python %(prog)s --data_root videos --flow --comp_model_weights log/best_model.pth",
     "python %(prog)s --data_root data --extra depth",
 )
 MAIN_OPTIONS = (
-    *("data_root", "ignore_label", "davis_root", "davis_optflow_folder", "davis_split"),
+    *("data_root", "ignore_label", "davis_root", "davis_optflow_folder", "davis_split", "flow"),
     *(
         "comp_model_weights",
         "extra",
@@ -56,10 +58,10 @@ def build_parser() -> argparse.ArgumentParser:
     data, model = parser.add_argument_group("data"), parser.add_argument_group("model")
     root = (
         "evaluate on your own images with ground truth, from a folder or zip file; if it has split folders, "
-        "only test is used; needs --extra"
+        "only test is used; needs --flow or --extra"
     )
     data.add_argument("--data_root", type=Path, help=root)
-    cli.add_shared(data, *cli.FOLDER_OPTIONS)
+    cli.add_shared(data, *cli.FOLDER_OPTIONS, "flow")
     cli.add_shared(data, "davis_root", "davis_optflow_folder", "optflow_method")
     composite = f"trained_models/{DEFAULT_COMPOSITE_WEIGHTS.name} for optical flow, no composite for --extra"
     cli.add_shared(model, "comp_model_weights", default=None, stored=composite)
@@ -76,22 +78,25 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
     args = build_parser().parse_args(argv)
     check_evaluation_args(args)
-    if not (args.data_root or (cli.uses_davis(args) and args.davis_optflow_folder)):
-        raise InputError(
-            "no dataset to evaluate: give --davis_root and --davis_optflow_folder, or --data_root and --extra"
-        )
+    check_composite_data(args)
+    if not args.data_root and not cli.uses_davis(args):
+        raise InputError("no dataset to evaluate: omit --eval_on_davis False, or give --data_root")
     keep_resumed_models(args)
-    if args.comp_model_weights is None and not args.data_root:
+    if args.comp_model_weights is None and cli.channel_options(args) is None:
         args.comp_model_weights = DEFAULT_COMPOSITE_WEIGHTS
     # Loading a composite completes the options of the extra channels, so it precedes opening the images.
     composite = cli.load_composite(args) if args.comp_model_weights else None
+    for source in args.extra if args.extra and not composite else ():
+        lib.reject_named_flow(source)
     images = open_set(args, "data_root" if args.data_root else "davis_root")
 
     if composite is None:
         args.base_model_weights = args.base_model_weights or DEFAULT_BASE_WEIGHTS
         models = {"base": (args.base_model_weights, cli.load_base(args))}
     else:
-        if args.data_root:
+        if cli.channel_options(args) is None:
+            open_flow(args, composite.model, images.dataset)
+        else:
             images.dataset.extras = cli.check_channels(args, composite, images.dataset.extras)
         models = {"base": choose_base(args, composite), "composite": (args.comp_model_weights, composite)}
     n_channels = composite.model.n_extra_channels if composite else images.dataset[0].extra.shape[2]

@@ -44,7 +44,7 @@ def build_parser() -> cli.Parser:
     cli.add_shared(parser.channels, "optflow_scale", "optflow_deepfdim")
     help = "load a composite model from this checkpoint; default: the pretrained flow model, if flow is used"
     cli.add_shared(parser.channels, "comp_model_weights", default=None, help=help)
-    names = ", ".join([*SCRIPTS[1:], "demo.make_cells", "demo.make_depth"])
+    names = ", ".join([*SCRIPTS[1:], "demo.make_cells", "demo.make_depth", "demo.make_videos"])
     parser.epilog = textwrap.fill(f"Run the other scripts as python -m {PACKAGE}.NAME: {names}.", 100)
     return parser
 

@@ -7,11 +7,13 @@ checkpoints. `arguments` are those of the model class in `model.py`, and overrid
 from pathlib import Path
 from typing import Any
 
+from lib.evaluation.methods import have_same_weights
 from lib.files.weights import LoadedModel, add_contours, load_model
 from lib.plan import MergeSettings
-from lib.preprocessing.network_input import InputScales
+from lib.preprocessing.network_input import InputScales, reads_flow
 from lib.runtime.defaults import (
     BASE,
+    COMPOSITE,
     DEFAULT_N_EXTRA_FEATURES,
     DEFAULT_OPTFLOW_SCALE,
     N_FLOW_CHANNELS,
@@ -80,6 +82,32 @@ def load_base_network(
         theirs = getattr(loaded.model, name)
         if ours not in (None, theirs):
             raise InputError(f"--{name} {ours} contradicts {theirs} of --{parameter} {path}")
+    return loaded
+
+
+def load_initial_composite(path: Path, base_path: Path, *, takes_flow: bool, **arguments: Any) -> LoadedModel:
+    """Load a composite to fine-tune; `arguments` that are not None must be those of the model.
+
+    Raises an InputError unless the composite is built on the base model in `base_path`, and takes optical
+    flow exactly if `takes_flow` is set.
+    """
+    loaded = load_model(path)
+    if loaded.kind != COMPOSITE:
+        advice = "give it as `base_model_weights` to train a new composite on top of it"
+        raise InputError(f"`init_weights` {path} is a base model, not a composite; {advice}")
+    if reads_flow(loaded.model, loaded.scales) != takes_flow:
+        theirs = (loaded.scales.extra_name or "scalar channels") if takes_flow else "optical flow"
+        ours = "optical flow" if takes_flow else "the scalar channels of `extra` or `extra_bands`"
+        raise InputError(f"`init_weights` {path} takes {theirs} as input, but the run trains on {ours}")
+    if not have_same_weights(loaded.model.colour_alone(), load_model(base_path, kind=BASE).model):
+        raise InputError(
+            f"`init_weights` {path} is built on another base model than `base_model_weights` {base_path}; "
+            "give the base model that it was trained on, or `init_weights` none"
+        )
+    for name, value in arguments.items():
+        stored = getattr(loaded.model, name, None)
+        if value not in (None, stored):
+            raise InputError(f"`{name}` {value} contradicts {stored} of `init_weights` {path}")
     return loaded
 
 

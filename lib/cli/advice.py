@@ -14,7 +14,7 @@ from typing import Any
 
 import lib
 from lib.cli.entry_point import REPO_ROOT, runs_as_package
-from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
+from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.notices import RESULT
 
 logger = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ def log_advice(args: argparse.Namespace, training: lib.Training) -> None:
 def advise(args: argparse.Namespace, training: lib.Training) -> str:
     """Return the advice after a finished run. If it has a command, the command comes last."""
     from lib.metrics import METRICS  # These imports load SciPy, unlike --help.
-    from lib.training.gain import DEFAULT_MODEL, RGB_ALONE, START, list_doubts
+    from lib.training.gain import DEFAULT_FLOW_MODEL, DEFAULT_MODEL, RGB_ALONE, START, list_doubts
 
     if training.is_outdated():
         return (
@@ -45,13 +45,14 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
         command = inference_command(args, training, weights, with_extra=with_extra)
         return f"the gain of {weights} is unknown, because the run has no validation score{masks}: {command}"
 
-    # A composite has to beat the stronger of its two baselines, neither of which needs training.
+    # A composite has to beat the strongest of its baselines, none of which needs training.
     baseline, gain = min(training.gains.items(), key=lambda item: item[1].mean)
     choice = f"use {weights}"
     if not gain.is_better and baseline == START:
         choice += ", which keeps the initial weights"
     elif not gain.is_better:
-        weights = DEFAULT_BASE_WEIGHTS if baseline == DEFAULT_MODEL else args.base_model_weights
+        pretrained = {DEFAULT_MODEL: DEFAULT_BASE_WEIGHTS, DEFAULT_FLOW_MODEL: DEFAULT_COMPOSITE_WEIGHTS}
+        weights = pretrained.get(baseline) or args.base_model_weights
         choice, with_extra = f"use {baseline}", with_extra and baseline != RGB_ALONE
     verdict = f"the gain of training over {baseline} is {gain} in {METRICS[training.metric].symbol}"
     if gain.mean > 0 and not gain.is_shown:
@@ -70,7 +71,8 @@ def inference_command(
     words: list[Any] = ["python", script, *_name_inputs(args, training.data)]
     if with_extra and not args.data_root:
         words.append("--flow")
-    for name in ["value_range", "bands", *(["extra", "extra_bands", "extra_missing"] if with_extra else [])]:
+    channel_options = ["flow", "optflow_method", "extra", "extra_bands", "extra_missing"]
+    for name in ["value_range", "bands", *(channel_options if with_extra and args.data_root else [])]:
         values = getattr(args, name, None)
         if values is not None:
             words += [f"--{name}", *(values if isinstance(values, list | tuple) else [values])]
@@ -89,7 +91,8 @@ def inference_command(
 def _name_inputs(args: argparse.Namespace, data: lib.TrainingData) -> list[Path | str]:
     """Return the folder of --data_root that holds the images, or patterns if it also holds masks.
 
-    For a benchmark, the result is the folder of the first validation image or video.
+    For a benchmark, the result is the folder of the first validation image or video. Of the user's own
+    videos, only the first one is named too, because each has many frames.
     """
     if not isinstance(data.scored_set, lib.FileDataset):
         return [REPO_ROOT / "demo/clip"]
@@ -97,6 +100,10 @@ def _name_inputs(args: argparse.Namespace, data: lib.TrainingData) -> list[Path 
         return [data.scored_set.image_files[0].parent]
     if Path(args.data_root).is_file():  # The files of an archive have no path that outlasts this run.
         return ["UNPACKED_IMAGES"]
+    if data.scored_set.has_video_folders:
+        frame, labels = data.scored_set.image_files[0], data.scored_set.label_files[0]
+        is_mixed = any(file.is_relative_to(frame.parent) for file in labels)
+        return [*_find_patterns([frame])] if is_mixed else [frame.parent]
     datasets = [data.train_set] if getattr(args, "val_data_root", None) else [data.train_set, data.scored_set]
     images = [file for each in datasets for file in each.image_files]
     parents = {file.parent for file in images}

@@ -1,4 +1,4 @@
-"""Divide the images of `--data_root` for training, validation, tuning and evaluation."""
+"""Divide the images of `--data_root` for training, validation, tuning and evaluation, and add their flow."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any, cast
 import lib
 from lib.cli.options import open_dataset
 from lib.runtime.defaults import HOLD_OUT_EVERY
+from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +73,33 @@ def hold_out(
     every: Any = args.hold_out or ("auto" if is_own and not is_trial else HOLD_OUT_EVERY)
     before = lib.read_checkpoint(resume).get("validation_images", ()) if resume else ()
     return lib.hold_out(dataset, every, before, in_blocks=is_own)
+
+
+def check_composite_data(args: argparse.Namespace) -> None:
+    """Raise `InputError` unless the options give a composite model either optical flow or extra channels."""
+    if not args.data_root and not args.davis_root:
+        raise InputError("no dataset: give --davis_root, or --data_root with --flow or --extra")
+    has_flow, has_channels = args.flow is not None, bool(args.extra or args.extra_bands)
+    if has_flow and has_channels:
+        raise InputError("--flow cannot be combined with --extra or --extra_bands")
+    if args.davis_optflow_folder and (args.flow or (args.data_root and not has_channels)):
+        folder = args.davis_optflow_folder
+        raise InputError(
+            f"--davis_optflow_folder is for --davis_root without flow files; give --flow {folder}"
+        )
+    if args.data_root and not has_flow and not has_channels:
+        raise InputError(
+            "--data_root needs extra channels: give --flow for the optical flow of videos, --extra for a "
+            "folder of depth or similar, or --extra_bands"
+        )
+
+
+def open_flow(args: argparse.Namespace, model: Any, *datasets: lib.FileDataset) -> None:
+    """Give the datasets that have no extra channels yet the optical flow that `model` gets in inference."""
+    for dataset in datasets:
+        if not dataset.extras:
+            paths = getattr(args, "flow", None) or ()
+            lib.add_flow(dataset, lib.choose_flow_settings(model, paths, args.optflow_method))
 
 
 def _open_folder(args: argparse.Namespace, option: str) -> lib.FolderDataset:

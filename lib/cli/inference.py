@@ -459,16 +459,8 @@ def _flow_settings(args: argparse.Namespace, loaded: lib.LoadedModel) -> lib.Flo
             "the model needs optical flow: give --flow or --optflow_data with a flow file or folder, or "
             "--flow alone to estimate it from the adjacent images in the folder"
         )
-    if len(args.flow_paths) > 2:
-        raise InputError("--flow takes at most two paths, for the forward and the backward flow")
-    if args.optflow_method is not None and not args.flow_paths:
-        raise InputError("--optflow_method needs a folder of HDF5 flow files after --flow or --optflow_data")
-    settings = lib.FlowSettings(
-        args.flow_paths, args.optflow_method, args.optflow_data_fr_idx, is_model_input=True
-    )
-    if loaded.model.n_extra_channels and not loaded.model.takes_descriptors:
-        return settings  # These composites get the flow that they were trained on.
-    return settings._replace(preset=lib.choose_preset(loaded.model.pipeline), drops_invalid=True)
+    settings = lib.choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method)
+    return settings._replace(frame_idx=args.optflow_data_fr_idx)
 
 
 def _find_channels(

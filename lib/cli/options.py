@@ -146,8 +146,16 @@ class _Shared:
         "evaluate on these DAVIS videos: train, val, test, or a text file with one video per line"
     )
     davis_optflow_folder = option(
-        "read the flow of DAVIS from this folder of HDF5 flow files, which estimate_optflow.py writes",
+        "read the flow of DAVIS from this folder of HDF5 flow files, which estimate_optflow.py writes; "
+        "default: estimate it as inference does",
         type=existing_dir,
+    )
+    flow = option(
+        "use the optical flow of --data_root, which holds one folder of frames per video, with ground truth "
+        "for any of the frames; without a path, estimate the flow; a path holds flow files as in inference, "
+        "and a second path holds the backward flow",
+        nargs="*",
+        metavar="PATH",
     )
     optflow_method = option(
         "select a flow method, such as dis or gma, if the folder has HDF5 flow files of several"
@@ -332,8 +340,8 @@ def open_dataset(
 ) -> lib.FileDataset:
     """Open splits of the dataset in a folder, which an option names, as all other options describe.
 
-    Images get the extra channels of `--extra`, which the scripts of composite models require. `parameter`
-    names the split of DAVIS in errors.
+    Images get the extra channels of `--extra`, and DAVIS gets the flow of `--davis_optflow_folder`. Any other
+    flow depends on the model; see `open_flow`. `parameter` names the split of DAVIS in errors.
     """
     for name in (*FOLDER_OPTIONS, "extra", "extra_bands"):
         if args.data_root is None and getattr(args, name, None) is not None:
@@ -350,9 +358,6 @@ def open_dataset(
             parameter=parameter,
         )
     channels = channel_options(args) if "extra" in args else None
-    if "optflow_deepfdim" in args and channels is None:
-        text = "--data_root needs extra channels: give --extra, such as a folder of depth, or --extra_bands"
-        raise InputError(text)
     return lib.FolderDataset(
         getattr(args, folder),
         label_places=args.labels or (),
@@ -360,6 +365,7 @@ def open_dataset(
         reader=image_reader(args),
         parameter=folder,
         channels=channels,
+        flow_paths=getattr(args, "flow", None),
     )
 
 
@@ -384,9 +390,10 @@ def load_composite(args: argparse.Namespace) -> lib.LoadedModel:
     scales, is_given = loaded.scales, channel_options(args) is not None
     if lib.reads_flow(loaded.model, scales):
         if is_given:
-            raise InputError(
+            text = (
                 f"{path} takes optical flow as input, not --extra channels; use the default model for these"
             )
+            raise InputError(f"{text}, or give flow files after --flow")
         return loaded
     if not is_given:
         name = scales.extra_name or "extra channels"

@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 AUTO = "auto"  # value of --resume: find the last checkpoint
 FOLDER_RECIPE = "folder"  # used for --data_root if a script has it
 # Files and folders that may have moved when a run is resumed.
-MOVABLE = {"bsds_root", "data_root", "detector", "extra", "labels", "teacher", "val_data_root"}
+MOVABLE = {"bsds_root", "data_root", "detector", "extra", "flow", "labels", "teacher", "val_data_root"}
 _DAVIS_FOLDERS = ("davis_root", "davis_optflow_folder")
 
 _MIN_LOG_LINES = 10  # A shortened recipe logs at least this often.

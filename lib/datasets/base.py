@@ -8,6 +8,7 @@ import re
 from collections.abc import Collection, Sequence
 from functools import cached_property
 from itertools import chain, groupby, pairwise
+from os.path import abspath, getsize
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Self
 
@@ -18,8 +19,8 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from lib.datasets.channels import ChannelFiles
-from lib.files.images import read_image_shape
-from lib.optflow import FlowOfFrame
+from lib.files.images import DEFAULT_READER, read_image_shape
+from lib.optflow.sources import FlowOfFrame, FlowOfImage
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import scale_image
 from lib.runtime.defaults import HOLD_OUT_EVERY, VOID
@@ -62,11 +63,15 @@ class FileDataset(Dataset[SegmentedImage]):
     image_files: list[Path]
     label_files: list[list[Path]]  # The annotation files of each image.
     # This holds the extra channels of each image, and is empty for an RGB dataset.
-    extras: Sequence[FlowOfFrame | ChannelFiles] = ()
+    extras: Sequence[FlowOfFrame | FlowOfImage | ChannelFiles] = ()
+    reader = DEFAULT_READER
+    has_video_folders = False  # True if the user has stated that each folder holds the frames of one video.
 
     @property
     def sequence_keys(self) -> Sequence[Any]:
         """The numbered sequence to which each image belongs, which is a video if `has_videos` is True."""
+        if self.has_video_folders:
+            return [file.parent for file in self.image_files]
         return [_split_frame_number(file)[0] for file in self.image_files]
 
     @property
@@ -81,6 +86,8 @@ class FileDataset(Dataset[SegmentedImage]):
 
         Names alone cannot tell the frames of a video from the numbered images of a class.
         """
+        if self.has_video_folders:
+            return True
         positions = sorted((_split_frame_number(file), idx) for idx, file in enumerate(self.image_files))
         triples = [  # Each triple is an image, the next image of its sequence, and a distant image.
             (idx, next_idx, positions[order_idx - len(positions) // 2][1])
@@ -114,10 +121,10 @@ class FileDataset(Dataset[SegmentedImage]):
     def sources(self) -> list[str]:
         """Name and size in bytes of every file, in a fixed order, for `fingerprint`."""
         files = [*self.image_files, *chain.from_iterable(self.label_files)]
-        names = {file: "/".join(file.parts[-self.n_name_parts :]) for file in files}
-        # Several images may share a file of extra channels, which is listed only once.
-        names |= {file: file.name for extra in self.extras for file in extra.files}
-        return [f"{name} {file.stat().st_size}" for file, name in names.items()]
+        names = {abspath(file): "/".join(file.parts[-self.n_name_parts :]) for file in files}
+        # Several images may share a file of extra channels or a neighboring frame, which is listed only once.
+        names |= {abspath(file): file.name for extra in self.extras for file in extra.files}
+        return [f"{name} {getsize(file)}" for file, name in names.items()]
 
     def read(self, image_file: Path, label_files: list[Path]) -> SegmentedImage:
         """Read an image with its annotations."""
@@ -236,7 +243,7 @@ def groups_of(dataset: Any) -> tuple[Sequence[Any], str]:
     """Return `FileDataset.groups`, and the noun for them: "images", "videos" or "groups of images"."""
     groups = dataset.groups if isinstance(dataset, FileDataset) else range(len(dataset))
     if len(set(groups)) == len(groups):
-        return groups, "images"
+        return groups, "videos" if getattr(dataset, "has_video_folders", False) else "images"
     return groups, "videos" if dataset.has_videos else "groups of images"
 
 

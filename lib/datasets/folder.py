@@ -17,7 +17,12 @@ from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import find_ground_truth
 from lib.datasets.channels import find_channels
 from lib.datasets.label_maps import LabelMapFile, is_edge_map, is_field_of_view
-from lib.datasets.label_problems import describe_unreadable, warn_of_copies
+from lib.datasets.label_problems import (
+    ANNOTATE_FRAMES,
+    advise_extraction,
+    describe_unreadable,
+    warn_of_copies,
+)
 from lib.datasets.labels import (
     GEOJSON,
     LABEL_WORD,
@@ -42,8 +47,11 @@ from lib.files.places import (
     leave_out_channels,
     leave_out_files,
 )
+from lib.files.reading import VIDEO_SUFFIXES
 from lib.files.stacks import is_video
 from lib.files.values import split_array_name
+from lib.files.videos import has_one_channel
+from lib.preprocessing.flow import FrameFlow
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, missing_path
 
@@ -62,8 +70,11 @@ class FolderDataset(FileDataset):
     value, all its labels are renumbered from 0 in ascending order. Pixels with the label `ignore_label` are
     void, and so are the nodata and transparent pixels of an image.
 
-    `channels` holds the keyword arguments of `find_channels`, if the images have extra channels. Error
-    messages refer to `root` by the name `parameter`. The dataset contains all splits; see
+    `channels` holds the keyword arguments of `find_channels`, if the images have extra channels. With
+    `flow_paths`, even if it is empty, each folder holds the frames of a video, and the flow files in these
+    paths are not taken for ground truth. `add_flow` then adds the flow to the splits that are used.
+
+    Error messages refer to `root` by the name `parameter`. The dataset contains all splits; see
     `lib.datasets.splits`.
     """
 
@@ -78,16 +89,23 @@ class FolderDataset(FileDataset):
         reader: ImageReader = DEFAULT_READER,
         parameter: str = "data_root",
         channels: Mapping[str, Any] | None = None,
+        flow_paths: Sequence[str] | None = None,
     ) -> None:
         reader.check()
         self.root, self.reader = root, reader
         self.ignore_label = ignore_label
+        self.has_video_folders = flow_paths is not None
         folder = Path(root)
         if not folder.exists():
             raise missing_path(folder, "folder or zip file")
         try:
+            if self.has_video_folders:
+                _reject_video_files(folder)
             folder = folder if folder.is_dir() else unpack(folder)
-            self.labels = _find_labeled_images(folder, label_places, channels["places"] if channels else ())
+            inputs = channels["places"] if channels else flow_paths or ()
+            self.labels = _find_labeled_images(
+                folder, label_places, inputs, are_frames=self.has_video_folders
+            )
         except InputError as error:
             is_bsds = folder.is_dir() and find_ground_truth(folder) is not None
             reason = "this is the layout of BSDS500; give the folder as `bsds_root`" if is_bsds else error
@@ -138,8 +156,11 @@ class FolderDataset(FileDataset):
         annotations = read_labels(
             self.labels[image_file], picture.shape, image_file, ignored=self.ignore_label
         )
-        extra = None if inputs.extra is None else inputs.blank(inputs.extra)
-        image = check_image(SegmentedImage(name, picture.array, annotations, extra, is_scaled=True))
+        values = inputs.flow.channels if isinstance(inputs.flow, FrameFlow) else inputs.extra
+        image = SegmentedImage(name, picture.array, annotations, is_scaled=True)
+        if values is not None:
+            image = image._replace(extra=inputs.blank(values), n_vector_channels=extra.n_vector_channels)
+        image = check_image(image)
         if inputs.valid is not None:
             for labels in image.annotations:
                 labels[~inputs.valid] = VOID
@@ -160,8 +181,28 @@ def _resolve_source(source: str, root: Path) -> str:
     return str(root / source) if is_below and (root / (folder or source)).exists() else source
 
 
-def _find_labeled_images(root: Path, label_places: Sequence[str], channel_sources: Sequence[str]) -> Labelled:
-    """Return the ground truth of each image below a folder, and log where it was found."""
+def _reject_video_files(root: Path) -> None:
+    """Raise `InputError` if a path is a video file, or holds video files and at most their masks."""
+    files = list_below(root) if root.is_dir() else [root]
+    videos = [file for file in files if file.suffix.lower() in VIDEO_SUFFIXES]
+    if videos and not any(_may_be_frame(file, root) for file in files):
+        raise InputError(advise_extraction(videos[0]))
+
+
+def _may_be_frame(file: Path, root: Path) -> bool:
+    """Return False for files that are not images, and for images that are probably masks."""
+    if not is_image(file) or _is_label_folder(file.parent, root):
+        return False
+    return file.suffix.lower() != ".png" or not has_one_channel(file)
+
+
+def _find_labeled_images(
+    root: Path, label_places: Sequence[str], channel_sources: Sequence[str], *, are_frames: bool
+) -> Labelled:
+    """Return the ground truth of each image below a folder, and log where it was found.
+
+    If the images `are_frames` of videos, most of them are expected to have no ground truth.
+    """
     image_like, annotation_files, other_files = _list_files(root)
     channel_sources = [split_array_name(each)[0] for each in channel_sources]
     image_like = leave_out_channels(image_like, channel_sources, [root])
@@ -188,15 +229,39 @@ def _find_labeled_images(root: Path, label_places: Sequence[str], channel_source
     if not images:
         raise InputError("no readable image (files named <name>.<number>.png are label maps)")
     found = {image: found[image] for image in images if _has_objects(found.get(image, ()), image)}
+    if are_frames:
+        found = _without_placeholders(images, found)
     if len(found) < len(images):
-        other_files = leave_out_channels(other_files, channel_sources, [root])
-        _report_lacking(images, found, [*image_like, *annotation_files, *other_files], label_places)
+        files = [*image_like, *annotation_files, *leave_out_channels(other_files, channel_sources, [root])]
+        _report_lacking(images, found, files, label_places, are_frames=are_frames)
     warn_of_copies(found)
     return found
 
 
+def _without_placeholders(frames: Sequence[Path], found: Labelled) -> Labelled:
+    """Skip the empty annotations of videos that have an annotation for every frame.
+
+    Annotation tools export an empty entry for each frame that was not annotated. Training on these would
+    teach the model to ignore the objects.
+    """
+    sparse = {frame.parent for frame in frames if frame not in found}
+    kept = {
+        frame: labels
+        for frame, labels in found.items()
+        if frame.parent in sparse or not all(_is_empty(label, frame) for label in labels)
+    }
+    if len(kept) < len(found):
+        logger.info("%d frames with an empty annotation count as not annotated", len(found) - len(kept))
+    return kept
+
+
 def _report_lacking(
-    images: Sequence[Path], found: Labelled, files: Sequence[Path], label_places: Sequence[str]
+    images: Sequence[Path],
+    found: Labelled,
+    files: Sequence[Path],
+    label_places: Sequence[str],
+    *,
+    are_frames: bool,
 ) -> None:
     """Warn of the images without ground truth, or raise `InputError` if no image has any.
 
@@ -214,11 +279,12 @@ def _report_lacking(
         beside = f"{NAME}_mask.png" if images[0].suffix.lower() == ".png" else f"{NAME}.png"
         expected = label_places or [beside, f"{NAME}.json", f"masks/{NAME}.png"]
         text = describe_lacking(images, (), expected, "labels")
-        raise InputError(text if label_places else f"{text}; or give their location with `label_places`")
+        text += "" if label_places else "; or give their location with `label_places`"
+        raise InputError(f"{text}; {ANNOTATE_FRAMES}" if are_frames else text)
     if problems:
         text = "skipped %d images whose ground truth cannot be used: %s"
         logger.warning(text, len(problems), next(iter(problems.values())))
-    if missing := [image for image in lacking if image not in problems]:
+    if not are_frames and (missing := [image for image in lacking if image not in problems]):
         text = "skipped %d images without ground truth, such as %s; `label_places` can locate it"
         logger.warning(text, len(missing), missing[0])
 
@@ -243,10 +309,11 @@ def _has_objects(labels: Sequence[Label], image: Path) -> bool:
 
     One georeferenced vector file is assigned to all images, although it may cover only some of them.
     """
-    return any(
-        not isinstance(label, VectorFile) or label.read(read_image_shape(image), image).labels.any()
-        for label in labels
-    )
+    return not all(isinstance(label, VectorFile) and _is_empty(label, image) for label in labels)
+
+
+def _is_empty(label: Label, image: Path) -> bool:
+    return not label.read(read_image_shape(image), image).labels.any()
 
 
 def _is_label_folder(folder: Path, root: Path) -> bool:

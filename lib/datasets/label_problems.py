@@ -1,7 +1,8 @@
-"""Name the files that were meant as ground truth, but cannot be read or exist twice."""
+"""Explain why a dataset lacks ground truth, and name the label files that exist twice."""
 
 import logging
 import re
+import shlex
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache
@@ -17,6 +18,11 @@ from lib.files.listing import NAME, list_visible
 from lib.files.places import claim_files, folder_of, pair
 
 logger = logging.getLogger(__name__)
+
+ANNOTATE_FRAMES = (
+    "annotate about ten frames from several videos, or segment without training: the pretrained fast_flow "
+    "needs no annotations (segment.py VIDEO --flow)"
+)
 
 # Files with these extensions accompany images or shapefiles, and never hold ground truth.
 _SIDECAR_SUFFIXES = (".tfw", ".jgw", ".pgw", ".wld", ".ovr", ".xmp", ".prj", ".dbf", ".shx", ".cpg")
@@ -84,6 +90,16 @@ def _find_reason(file: Path, *, is_named: bool) -> str:
     if suffix in (".zip", *DRAWN_SUFFIXES):
         return "has no outlines or masks of the image in a supported format; see docs/training.md"
     return "has an unsupported format; export label maps as PNG or TIFF, or see docs/training.md"
+
+
+def advise_extraction(video: Path) -> str:
+    """Return the error for a video file that was given instead of its frames."""
+    folder = Path("frames", video.stem)
+    command = shlex.join(["ffmpeg", "-i", str(video), "-q:v", "2", str(folder / "%05d.jpg")])
+    return (
+        f"{video.name} is a video file, but annotated videos must be folders of frames; extract each video, "
+        f"and annotate about ten frames in all: {shlex.join(['mkdir', '-p', str(folder)])} && {command}"
+    )
 
 
 def warn_of_copies(labels: Labelled) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 from lib.datasets.base import FileDataset
 from lib.datasets.davis import read_split
+from lib.datasets.videos import list_videos
 from lib.files.weights import file_sha256, read_checkpoint
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, SHIPPED_WEIGHTS
 
@@ -56,7 +57,7 @@ def describe_training_data(train_set: Any, inherited: Iterable[str], val_set: An
 def count_seen_files(dataset: FileDataset, keys: Iterable[str]) -> int:
     """Return the number of image files of a dataset that belong to the training data with these keys."""
     trained = set(keys)
-    return sum(_file_key(file) in trained for file in dataset.image_files) if trained else 0
+    return sum(not trained.isdisjoint(own) for own in _content_keys(dataset)) if trained else 0
 
 
 def find_trained_images(checkpoint: Path | str, dataset: FileDataset) -> list[bool]:
@@ -84,14 +85,19 @@ def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: File
 
 
 def _image_keys(dataset: FileDataset) -> list[set[str]]:
-    """Return the keys of each image: the key of its file, and the key of its group if it has one."""
-    image_keys = []
-    for file in dataset.image_files:
-        keys = {_file_key(file)}
-        if dataset.benchmark:
+    """Return the keys of each image: those of its content, and the key of its group if it has one."""
+    image_keys = _content_keys(dataset)
+    if dataset.benchmark:
+        for keys, file in zip(image_keys, dataset.image_files, strict=True):
             keys.add(_group_key(dataset.benchmark, file.parent.name))
-        image_keys.append(keys)
     return image_keys
+
+
+def _content_keys(dataset: FileDataset) -> list[set[str]]:
+    """Return the key of each image file. All frames of a video also have the key of its middle frame."""
+    videos = list_videos(dataset.image_files) if dataset.has_video_folders else {}
+    shared = {folder: [_file_key(frames[len(frames) // 2])] for folder, frames in videos.items()}
+    return [{_file_key(file), *shared.get(file.parent, ())} for file in dataset.image_files]
 
 
 def _file_key(file: Path) -> str:

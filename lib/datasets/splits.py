@@ -16,6 +16,7 @@ from scipy.cluster.hierarchy import DisjointSet
 
 from lib.datasets.base import FileDataset, hold_out
 from lib.datasets.folder import FolderDataset
+from lib.datasets.videos import identify_videos
 from lib.files.places import IMAGE_WORDS, PARTS
 from lib.files.weights import file_sha256
 
@@ -90,6 +91,8 @@ def find_scenes(*datasets: FileDataset, with_videos: bool = True) -> np.ndarray:
     """Number the scene of each image of some datasets. A scene is an image with its copies, or a video."""
     files = [file for dataset in datasets for file in dataset.image_files]
     sequences = [key for dataset in datasets for key in dataset.sequence_keys]
+    if with_videos and datasets[0].has_video_folders:
+        sequences = identify_videos(files, datasets[0].reader)
     sizes, scenes = Counter(file.stat().st_size for file in files), DisjointSet(range(len(files)))
     first_with: dict[Any, int] = {}  # a content or a video
     for idx, (file, sequence) in enumerate(zip(files, sequences, strict=True)):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -110,14 +111,17 @@ def video_of_images(
     reader: ImageReader = DEFAULT_READER,
 ) -> Video:
     """Return images as the frames of a video. With `frame_shape`, they are resized to it, in 8 bits."""
-
-    def read() -> Iterator[RawImage]:
-        for file in files:
-            frame = reader.read(file).without_holes()
-            yield accept_image(resize_image(show_image(frame), frame_shape)) if frame_shape else frame
-
     times = np.arange(len(files) + 1) / DEFAULT_FRAME_RATE
+    read = partial(_read_frames, files, frame_shape, reader)  # Unlike a closure, this can go to a worker.
     return Video(name, times, read, files=files, value_range=reader.value_range)
+
+
+def _read_frames(
+    files: Sequence[Path], frame_shape: tuple[int, int] | None, reader: ImageReader
+) -> Iterator[RawImage]:
+    for file in files:
+        frame = reader.read(file).without_holes()
+        yield accept_image(resize_image(show_image(frame), frame_shape)) if frame_shape else frame
 
 
 def _thin_out(times: np.ndarray, every: int) -> np.ndarray:
@@ -133,11 +137,11 @@ def list_in_order(folder: Path, suffixes: tuple[str, ...]) -> list[Path]:
     """
     files = [file for file in list_visible(folder) if file.suffix.lower() in suffixes and file.is_file()]
     others = [file for file in files if not CHANNEL_WORD.search(file.stem)]
-    if 0 < len(others) < len(files) and not _has_one_channel(others[0]):
+    if 0 < len(others) < len(files) and not has_one_channel(others[0]):
         files = others
     frames = {numbers_of(file): file for file in files}
     if len(frames) < len(files):
-        least_likely_first = sorted(files, key=lambda file: (_has_one_channel(file), len(file.name)))[::-1]
+        least_likely_first = sorted(files, key=lambda file: (has_one_channel(file), len(file.name)))[::-1]
         frames = {numbers_of(file): file for file in least_likely_first}
         text = "%s: skipped %d masks or label maps that have the same numbers as frames"
         log_once(logger, folder, text, folder, len(files) - len(frames))
@@ -150,7 +154,8 @@ def list_in_order(folder: Path, suffixes: tuple[str, ...]) -> list[Path]:
     return in_order(frames.values())
 
 
-def _has_one_channel(path: Path) -> bool:
+def has_one_channel(path: Path) -> bool:
+    """Return True for a grayscale or palette image, such as a mask."""
     try:
         with Image.open(path) as image:
             return len(image.getbands()) == 1

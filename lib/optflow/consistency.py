@@ -21,7 +21,7 @@ _N_SAMPLES = 6400  # Checks that run on every frame sample about this many pixel
 _N_CHECKED_PAIRS = 8  # per video
 
 # With DIS on 30 DAVIS videos, at least 0.49 of the pixels pass within a shot, and at most 0.20 across shots.
-_MIN_CONSISTENT = 0.3
+MIN_CONSISTENT = 0.3
 
 # Compression noise gives a repeated frame some flow: less than this many pixels, and less than this fraction
 # of the flow in the other direction.
@@ -77,7 +77,7 @@ def is_consistent(forward: np.ndarray, backward: np.ndarray) -> bool:
     step = sparse_step(forward)
     with np.errstate(invalid="ignore"):  # Unknown vectors fail the check.
         origins = find_origins(forward, backward, step)
-    return bool(np.mean(origins != NO_PIXEL) >= _MIN_CONSISTENT)
+    return bool(np.mean(origins != NO_PIXEL) >= MIN_CONSISTENT)
 
 
 def invert_flow(forward: np.ndarray) -> np.ndarray:

@@ -143,7 +143,7 @@ def direction_folders(folder: Path) -> list[Path]:
 def holds_flow_files(folder: Path) -> bool:
     """Return True if a folder holds the flow of one video, directly or in a subfolder per direction."""
     return any(
-        _is_flow_file(file) for each in direction_folders(folder) or [folder] for file in list_visible(each)
+        is_flow_file(file) for each in direction_folders(folder) or [folder] for file in list_visible(each)
     )
 
 
@@ -197,7 +197,7 @@ def _read_kitti(path: Path) -> np.ndarray:
     """Read dx and dy in 64ths of a pixel with an offset of 2**15; the third channel marks valid pixels."""
     with named_errors(path, "KITTI flow file"):
         check_header(path)
-        channels = read_wide_colors(path) if _is_flow_file(path) else None
+        channels = read_wide_colors(path) if is_flow_file(path) else None
     if channels is None or channels.shape[2] != 3:
         advice = "a color visualization cannot be converted back to flow"
         raise InputError(f"{path} is not a 16-bit color PNG in the KITTI format, or is damaged; {advice}")
@@ -205,7 +205,7 @@ def _read_kitti(path: Path) -> np.ndarray:
     return np.where(channels[..., 2:] > 0, flow, np.float32(np.nan))
 
 
-def _is_flow_file(path: Path) -> bool:
+def is_flow_file(path: Path) -> bool:
     """Return True for a file in a flow format, which excludes 8-bit PNGs such as visualizations and masks."""
     if path.suffix.lower() not in FLOW_SUFFIXES or not path.is_file():
         return False
@@ -218,7 +218,7 @@ def _is_flow_file(path: Path) -> bool:
 def _list_flow_files(folder: Path) -> list[Path]:
     entries = list_visible(folder)
     for suffix in FLOW_SUFFIXES:
-        files = [file for file in entries if file.suffix.lower() == suffix and _is_flow_file(file)]
+        files = [file for file in entries if file.suffix.lower() == suffix and is_flow_file(file)]
         if files:  # TartanAir stores occlusion masks next to the flow.
             return [file for file in files if not file.stem.lower().endswith("mask")] or files
     if entries and all(entry.is_dir() for entry in entries):

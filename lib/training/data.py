@@ -92,12 +92,13 @@ def prepare_data(
     # A resumed run without this flag keeps training on the images that both sets share.
     is_separated = not resume or read_checkpoint(resume).get("is_separated", False)
 
-    is_disjoint, separated = True, {}
+    is_disjoint, separated, validation_images = True, {}, []
     for name, dataset in validation_sets.items():
         split = separate(train_set, dataset, only_warns=not is_separated)
         train_set, separated[name] = split.train_set, _thin_out(split.val_set, max_validation_frames)
         if name == scored_name:
             is_disjoint = split.is_disjoint and _is_unseen(split.val_set, inherited)
+            validation_images = split.val_set.image_names if isinstance(dataset, FileDataset) else []
 
     scored_set = separated.get(scored_name)
     checked = {TRAIN_SET: train_set, scored_name: scored_set}
@@ -111,7 +112,7 @@ def prepare_data(
         fingerprints=fingerprints,
         description={
             "image_names_sha256": fingerprints,
-            "validation_images": scored_set.image_names if isinstance(scored_set, FileDataset) else [],
+            "validation_images": validation_images,
             "is_separated": is_separated,
             "initial_training_data": inherit_training_data(sources) if resume else inherited,
             **describe_training_data(train_set, inherited, scored_set),

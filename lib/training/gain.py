@@ -14,6 +14,7 @@ from lib.metrics.definitions import METRICS
 # of a composite without and with the extra channels.
 START, RGB_ALONE, TRAINING_FREE = "the start", "RGB alone", "the training-free mode"
 DEFAULT_MODEL = "the default model"  # the baseline of a base model that is trained from scratch
+DEFAULT_FLOW_MODEL = "fast_flow"  # a further baseline for own videos, unless it is the initial checkpoint
 
 _SIGNIFICANCE_LEVEL = 0.01  # the fraction of the runs without a gain that may pass the one-sided t-test
 _MIN_SAMPLES = 3  # The verdict has a remark if it rests on fewer images or videos.
