@@ -22,7 +22,7 @@ _PACKAGE = __name__.removesuffix(".legacy.names")
 _MOVED = {
     "checkpoint": "files.weights",
     "connectivity": "postprocessing.connectivity",
-    "contours": "postprocessing.fragments",
+    "contours": "legacy.fragments",
     "datasets.segmented_image": "datasets.base",
     "defaults": "runtime.defaults",
     "descriptors": "encoding.descriptors",
