@@ -17,9 +17,10 @@ from lib.classification.objects import f1_score
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.folder import FolderDataset
 from lib.files.images import DEFAULT_READER
+from lib.plan import count_superpixels
 from lib.preprocessing.image import Picture
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
-from lib.segmenter import Segmenter, count_superpixels
+from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 
 EXAMPLES = ("%(prog)s --data_root nuclei --weights log/best_model.pth",)

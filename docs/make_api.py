@@ -13,6 +13,7 @@ from typing import Any
 import ssn_superpixels
 from lib.files.weights import LoadedModel
 from lib.inference.tracking import TrackedFrame
+from lib.legacy.stages import EARLIER_SETTINGS
 from lib.runtime.pipeline_settings import PipelineSettings
 from lib.slic import SoftAssignment
 from lib.superpixels import SuperpixelGraph
@@ -57,8 +58,9 @@ def public_members(owner: Any) -> Iterator[tuple[str, Any]]:
 
 
 def parameters_of(function: Any) -> list[inspect.Parameter]:
-    """Return the parameters of a function or a class, without `self`."""
-    return [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
+    """Return the parameters of a function or a class, without `self` and the settings of older checkpoints."""
+    hidden = EARLIER_SETTINGS if function is PipelineSettings else ["self"]
+    return [each for each in inspect.signature(function).parameters.values() if each.name not in hidden]
 
 
 def split_docstring(documented: Any) -> tuple[str, dict[str, str]]:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import chdir
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import h5py
 import numpy as np
@@ -77,11 +78,9 @@ def make_rims() -> None:
     image = gaussian_filter(image, (1.5, 1.5, 0)) + rng.normal(0, 1.5, image.shape)
     image_rgb = image.astype(np.uint8)
     segmenter, n_spixels, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), 250, {}
-    encoded = segmenter.encode(segmenter.prepare(image_rgb), n_spixels)
-    for name, dissolves_rims in {"With rims": False, "Rims dissolved": True}.items():
-        maps = encoded._replace(plan=encoded.plan._replace(dissolves_rims=dissolves_rims))
-        regions = segmenter.merge(maps, segmenter.oversegment(maps, n_spixels), n_spixels)
-        panels[name] = _with_boundaries(image_rgb, regions.labels)
+    with mock.patch("lib.oversegmentation.dissolve_rims", lambda graph, *_: graph):
+        panels["With rims"] = _with_boundaries(image_rgb, segmenter(image_rgb, n_spixels).labels)
+    panels["Rims dissolved"] = _with_boundaries(image_rgb, segmenter(image_rgb, n_spixels).labels)
     _save(_named_row(panels), "rims.jpg")
 
 

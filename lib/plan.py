@@ -1,16 +1,23 @@
 """Resolve the settings for one image, from the model, the options, the size of the image and the count."""
 
 import math
-import warnings
 from collections.abc import Mapping
-from typing import NamedTuple
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 
 from lib.postprocessing.merge_cost import choose_thin_width
 from lib.preprocessing.image import Picture
+from lib.preprocessing.masks import Quotas, WindowIndex, find_quotas, find_window
 from lib.preprocessing.network_input import largest_with_same_input
+from lib.preprocessing.resampling import downsample_mask
+from lib.runtime.defaults import DEFAULT_N_ITER
 from lib.runtime.pipeline_settings import PipelineSettings
+from lib.runtime.scalars import to_builtin
+from lib.runtime.settings import check_settings
+from lib.slic import check_n_spixels, fit_grid_to_mask
 from model import SuperpixelModel
 
 # The networks were trained on superpixels 9 to 45 pixels wide. If the requested ones are wider than the first
@@ -21,6 +28,12 @@ from model import SuperpixelModel
 # half resolution doubles the resulting factor.
 _DOWNSAMPLED_FROM, _DOWNSAMPLED_WIDTH = 90, 45
 _BSDS_PIXELS, _LARGE_PIXELS = 150_000, 2_000_000
+
+# Without extra channels, `fine_width` asks for at most about this many fine superpixels. On DAVIS train and
+# val, half as many again take 4 % more time, and gain 0.007 object IoU at 50 superpixels but none at 200.
+_MAX_FINE_COUNT = 2000
+_MIN_CELL_AREA = 16  # pixels; a mask makes the grid no denser, because empty cells take time too
+_MIN_ROUNDED_WIDTH = 2.5  # pixels; rounding narrower cells would change their number too much
 
 
 class MergeSettings(NamedTuple):
@@ -59,28 +72,92 @@ class MergeSettings(NamedTuple):
 class Options(NamedTuple):
     """The parameters of a `Segmenter` that a `Plan` depends on."""
 
-    merging: MergeSettings
-    n_iter: int
-    pos_scale_dist: float
-    fine_factor: float | None
-    merge_pos_scale: float | None
-    reduce: int | None
+    merging: MergeSettings = MergeSettings()
+    n_iter: int = DEFAULT_N_ITER
+    pos_scale_dist: float = 1.0
+    fine_factor: float | None = None
+    merge_pos_scale: float | None = None
+    reduce: int | None = None
+
+    def is_merged(self, n_spixels: int) -> bool:
+        """Return True unless the `fine_factor` for a number of superpixels disables region merging."""
+        return (self.fine_factor or self.merging.at(n_spixels)[0]) != 1
+
+
+class Request(NamedTuple):
+    """The arguments of `Segmenter.__call__` that are not maps of an image."""
+
+    n_spixels: int
+    spixel_size: float | None = None  # replaces `n_spixels`
+    connected: bool = True
+    exact: bool = False
+    with_features: bool = False
+    with_soft_assignment: bool = False
+    features_dir: Path | None = None
+    crops: bool = True  # False segments the whole image, even if its mask is sparse.
+
+
+class Area(NamedTuple):
+    """The pixels over which a grid of superpixels is spread."""
+
+    shape: tuple[int, int]
+    mask: np.ndarray | None = None
+
+    @property
+    def n_pixels(self) -> int:
+        """Number of pixels in the mask, or in the image if it has none."""
+        return math.prod(self.shape) if self.mask is None else int(np.count_nonzero(self.mask))
+
+    def downsample(self, factor: int) -> "Area":
+        """Return the area in the downsampled image."""
+        shape = math.ceil(self.shape[0] / factor), math.ceil(self.shape[1] / factor)
+        return Area(shape, None if self.mask is None else downsample_mask(self.mask, factor))
+
+    def count_cells(self, n_spixels: int) -> int:
+        """Return the number of cells of a grid over the whole image that has `n_spixels` in the mask."""
+        return n_spixels if self.mask is None else fit_grid_to_mask(self.mask, min(n_spixels, self.n_pixels))
 
 
 class Plan(NamedTuple):
     """All settings for one image. The three stages of the pipeline read them from here."""
 
-    n_spixels: int
-    options: Options  # from which the plan was made
+    request: Request  # The plan was made from this request and these options.
+    options: Options
     pipeline: PipelineSettings
+
+    # The stages see only a window of the image, which is downsampled. Lengths are in its pixels.
+    window: WindowIndex | None
+    factor: int
+
+    # The result
+    n_spixels: int  # always the number of superpixels that the label map will have
+    quotas: Quotas | None  # divide `n_spixels` among the parts of a mask, if a `spixel_size` is requested
+    spixel_width: float
     is_merged: bool  # False for the clustering of the paper, without region merging
-    factor: int  # by which the image is downsampled
+
+    # The clustering
+    area: Area
+    n_cells: int  # of a grid with the width of the superpixels, which sets the scale of the position
+    n_fine: int  # fine superpixels in the area
+    n_guided_fine: int  # the same if extra channels guide the image
+    min_cell_area: int
+
+    # The boundary detector
     with_contours: bool  # True if the boundary map is used
     n_detector_stages: int | None  # see `ContourNetwork.detect`; a fusion network needs all of them
-    n_fine: int  # fine superpixels, before their number is adapted to `pipeline.fine_width`
+
+    # Region merging and upsampling
     merge_pos_scale: float
     contour_weight: float
-    dissolves_rims: bool  # If False, thin fragments are dissolved by their shape alone.
+    thin_width: float
+    doubles_labels: bool  # If False, labels are upsampled with a joint bilateral filter.
+    uses_ward: bool = False  # see `merge_cost`
+
+    def fine_grid(self, *, is_guided: bool) -> tuple[int, float]:
+        """Return the number of cells that the clustering starts from, and the width of a fine superpixel."""
+        n_fine, n_pixels = self.n_guided_fine if is_guided else self.n_fine, self.area.n_pixels
+        max_cells = max(n_fine, math.prod(self.area.shape) // self.min_cell_area)
+        return min(self.area.count_cells(min(n_fine, n_pixels)), max_cells), math.sqrt(n_pixels / n_fine)
 
 
 class Savings(NamedTuple):
@@ -101,93 +178,146 @@ LOW_RESOLUTION = Savings(
 )
 
 
-def make_plan(
-    model: SuperpixelModel,
-    options: Options,
-    picture: Picture,
-    n_spixels: int,
-    *,
-    connected: bool = True,
-    max_factor: int | None = None,
-) -> Plan:
-    """Resolve the settings for an image. Superpixels that are not `connected` are not merged."""
-    pipeline, has_detector = model.pipeline, model.contours is not None
-    dissolves_rims = pipeline.variant.dissolves_rims and not model.is_legacy
-    _warn_about_unused_settings(model, dissolves_rims=dissolves_rims)
-    fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_spixels)
-    is_merged = connected and (options.fine_factor or fine_factor) != 1
+@dataclass(frozen=True)
+class Planner:
+    """Makes the plans of a model."""
 
-    width = math.sqrt(picture.n_counted / n_spixels)  # of a superpixel
-    # A higher resolution for the narrow superpixels in a mask would cost more than the whole image does.
-    usual_width = math.sqrt(math.prod(picture.shape) / n_spixels) if pipeline.variant.hides_outside else width
-    factor = usual_factor = choose_factor(pipeline, picture.shape, usual_width, has_detector=has_detector)
-    if options.reduce is not None:
-        factor = choose_factor(pipeline, picture.shape, width, options.reduce, has_detector=has_detector)
-    factor = min(factor, max_factor or factor) if is_merged else 1
-    is_low_resolution = pipeline.variant.halves_image and factor > max(pipeline.downsampling, usual_factor)
-    savings = LOW_RESOLUTION if is_low_resolution else Savings()
+    model: SuperpixelModel
+    options: Options
 
-    # Rounding the count up lets all requests with the same network input share one oversegmentation.
-    fine_factor = options.fine_factor or max(savings.fine_factor * fine_factor, savings.min_fine_factor)
-    n_fine = int(fine_factor * largest_with_same_input(n_spixels)) if is_merged else n_spixels
-    pipeline = pipeline._replace(
-        fine_width=pipeline.fine_width and savings.fine_width * pipeline.fine_width,
-        n_refinement_rounds=round(savings.n_refinement_rounds * pipeline.n_refinement_rounds),
-    )
-    if pipeline.variant.uses_boundary_cost:
-        pipeline = pipeline._replace(thin_width=choose_thin_width((width / factor) ** 2))
-    # The features place narrow superpixels better than the detector does.
-    is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
-    return Plan(
-        n_spixels,
-        options,
-        pipeline,
-        is_merged=is_merged,
-        factor=factor,
-        with_contours=is_merged and has_detector and is_wide and contour_weight > 0,
-        n_detector_stages=savings.n_detector_stages,
-        n_fine=n_fine,
-        merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
-        contour_weight=contour_weight,
-        dissolves_rims=dissolves_rims,
-    )
+    hides_outside: ClassVar[bool] = True  # The pixels outside a mask do not affect the networks.
+
+    def __call__(
+        self, picture: Picture, request: Request, *, max_factor: float = math.inf, factor: int | None = None
+    ) -> Plan:
+        """Resolve the settings for an image. `factor` is that of maps which have been encoded already."""
+        pipeline, options = self.model.pipeline, self.options
+        window = self._find_window(picture) if request.crops else None
+        area, n_in_area, quotas = self._count(picture, window, request)
+        check_n_spixels(n_in_area, area.n_pixels)
+        width = math.sqrt(area.n_pixels / n_in_area)
+        fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_in_area)
+        is_merged = request.connected and options.is_merged(n_in_area)
+
+        wanted_factor, usual_factor = self._choose_factors(area, n_in_area)
+        factor = factor or (int(min(wanted_factor, max_factor)) if is_merged else 1)
+        savings = (
+            LOW_RESOLUTION
+            if min(factor, wanted_factor) > max(pipeline.downsampling, usual_factor)
+            else Savings()
+        )
+        area = area.downsample(factor)
+
+        # Rounding the count up lets all requests with the same network input share one oversegmentation.
+        fine_factor = options.fine_factor or max(savings.fine_factor * fine_factor, savings.min_fine_factor)
+        n_fine = n_guided_fine = (
+            int(fine_factor * largest_with_same_input(n_in_area)) if is_merged else n_in_area
+        )
+        if is_merged and options.fine_factor is None:
+            n_guided_fine = _limit_width(n_fine, area, self.model.fine_width / pipeline.downsampling)
+            if pipeline.fine_width is not None:
+                affordable_width = round(math.sqrt(area.n_pixels / _MAX_FINE_COUNT))
+                n_fine = _limit_width(
+                    n_fine, area, max(savings.fine_width * pipeline.fine_width, affordable_width)
+                )
+
+        # The features place narrow superpixels better than the detector does.
+        is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
+        n_rounds = round(savings.n_refinement_rounds * pipeline.n_refinement_rounds)
+        return Plan(
+            request,
+            options,
+            pipeline._replace(n_refinement_rounds=n_rounds),
+            window=window,
+            factor=factor,
+            n_spixels=n_in_area if quotas is None else int(quotas.counts.sum()),
+            quotas=quotas,
+            spixel_width=math.sqrt(area.n_pixels / n_in_area),
+            is_merged=is_merged,
+            area=area,
+            n_cells=area.count_cells(n_in_area),
+            n_fine=n_fine,
+            n_guided_fine=n_guided_fine,
+            min_cell_area=_MIN_CELL_AREA if is_merged else 1,
+            with_contours=is_merged and self.model.contours is not None and is_wide and contour_weight > 0,
+            n_detector_stages=savings.n_detector_stages,
+            merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
+            contour_weight=contour_weight,
+            thin_width=choose_thin_width((width / factor) ** 2),
+            doubles_labels=factor.bit_count() == 1,
+        )
+
+    def choose_factor(self, shape: tuple[int, int], spixel_width: float, wanted: int | None = None) -> int:
+        """Return the factor by which an image (H, W) is downsampled, or the largest one up to `wanted`."""
+        settings, n_pixels = self.model.pipeline, math.prod(shape)
+        max_factor = max(1, int(spixel_width / settings.min_spixel_width))
+        if wanted is not None:
+            return min(wanted, max_factor)
+        if n_pixels < settings.min_pixels or min(*shape, max_factor) < settings.downsampling:
+            return 1
+        is_large = self.model.contours is not None and n_pixels >= _LARGE_PIXELS
+        factor = 1
+        if spixel_width >= (_DOWNSAMPLED_WIDTH if is_large else _DOWNSAMPLED_FROM):
+            size_limit = int(1.5 * (n_pixels / _BSDS_PIXELS) ** 0.25)
+            factor = max(1, min(max(2, round(spixel_width / _DOWNSAMPLED_WIDTH)), size_limit))
+        return self._round_factor(settings.downsampling * factor)
+
+    def _find_window(self, picture: Picture) -> WindowIndex | None:
+        """Return the rows and columns near a sparse mask. Points of focus may need any part of the image."""
+        return None if picture.mask is None or picture.points is not None else find_window(picture.mask)
+
+    def _count(
+        self, picture: Picture, window: WindowIndex | None, request: Request
+    ) -> tuple[Area, int, Quotas | None]:
+        """Return the area of the grid, the number of superpixels in it, and their division among its parts.
+
+        For a `spixel_size`, the grid is that of the image without its mask.
+        """
+        mask = picture.mask if picture.mask is None or window is None else picture.mask[window]
+        shape, size = picture.shape if mask is None else mask.shape, request.spixel_size
+        if size is None:
+            return Area(shape, mask), request.n_spixels, None
+        n_spixels = count_superpixels(size, shape)
+        return Area(shape), n_spixels, None if mask is None else find_quotas(mask, float(size))
+
+    def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int]:
+        """Return the factor that the options ask for, and the factor that the model would choose."""
+        # A higher resolution for the narrow superpixels in a mask would cost more than the whole image does.
+        usual = self.choose_factor(area.shape, math.sqrt(math.prod(area.shape) / n_spixels))
+        if self.options.reduce is None:
+            return usual, usual
+        return self.choose_factor(
+            area.shape, math.sqrt(area.n_pixels / n_spixels), self.options.reduce
+        ), usual
+
+    def _round_factor(self, factor: int) -> int:
+        """Round down to a power of 2, which `Doubling` needs."""
+        return 2 ** int(math.log2(factor))
 
 
-def choose_factor(
-    settings: PipelineSettings,
-    shape: tuple[int, int],
-    spixel_width: float,
-    wanted: int | None = None,
-    *,
-    has_detector: bool,
-) -> int:
-    """Return the factor by which an image (H, W) is downsampled, or the largest one up to `wanted`."""
-    n_pixels = math.prod(shape)
-    max_factor = max(1, int(spixel_width / settings.min_spixel_width))
-    if wanted is not None:
-        return min(wanted, max_factor)
-    if n_pixels < settings.min_pixels or min(*shape, max_factor) < settings.downsampling:
-        return 1
-    is_large = has_detector and n_pixels >= _LARGE_PIXELS
-    factor = 1
-    if spixel_width >= (_DOWNSAMPLED_WIDTH if is_large else _DOWNSAMPLED_FROM):
-        size_limit = int(1.5 * (n_pixels / _BSDS_PIXELS) ** 0.25)
-        factor = max(1, min(max(2, round(spixel_width / _DOWNSAMPLED_WIDTH)), size_limit))
-    if not settings.variant.doubles_labels:
-        return factor
-    return 2 ** int(math.log2(settings.downsampling * factor))  # `Doubling` needs a power of 2.
+def count_superpixels(spixel_size: float, shape: tuple[int, int]) -> int:
+    """Return the number of superpixels of a mean width in an image (H, W)."""
+    return max(1, round(math.prod(shape) / check_spixel_size(spixel_size) ** 2))
 
 
-def _warn_about_unused_settings(model: SuperpixelModel, *, dissolves_rims: bool) -> None:
-    """Warn about each setting that has been changed, although it has no effect on this model."""
-    unused = ["small_area", "guided_small_area"]
-    if model.pipeline.variant.uses_boundary_cost:
-        unused += ["thin_width"]
-    if dissolves_rims:
-        unused += ["dissolves_only_lines", "min_dissolved_width"]
-    if not model.is_legacy:
-        unused += ["learned_channel_weight", "learned_flow_weight", "foreground_weight", "full_confidence"]
-    for name in unused:
-        if getattr(model.pipeline, name) != getattr(model.initial_pipeline or model.pipeline, name):
-            text = f"`pipeline.{name}` has no effect on this model; see `PipelineSettings` in docs/api.md"
-            warnings.warn(text, stacklevel=2)
+def check_spixel_size(spixel_size: float) -> float:
+    """Return a mean width of superpixels as a float; raise an InputError if it is below one pixel."""
+    check_settings({"spixel_size": to_builtin(spixel_size)}, {"spixel_size": float})
+    return float(spixel_size)
+
+
+def _limit_width(n_fine: int, area: Area, max_width: float) -> int:
+    """Raise a number of fine superpixels so that the grid cells have a whole width of at most `max_width`.
+
+    All cells are padded to the size of the largest one, so a single wider row would cost a sixth more time.
+    """
+    cell_width = math.sqrt(area.n_pixels / n_fine)
+    if cell_width <= _MIN_ROUNDED_WIDTH and cell_width < max_width:
+        return n_fine
+    cell_width = max_width if cell_width >= max_width else round(cell_width)
+    height, width = area.shape
+    n_cells = height * width / cell_width**2
+    if min(height, width) >= 8 * cell_width:  # In a narrow image, one more row would add too many cells.
+        n_rows, n_cols = math.ceil(height / cell_width), math.ceil(width / cell_width)
+        n_cells = max(n_rows**2 * width / height, n_cols**2 * height / width)
+    return math.ceil(n_cells * area.n_pixels / (height * width))

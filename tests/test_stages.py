@@ -23,6 +23,7 @@ METHOD_PACKAGES = ("preprocessing", "networks", "encoding", "postprocessing")
 ENTRANCES = {
     ("segmenter", "lib.files.images"),
     ("segmenter", "lib.files.weights"),
+    ("segmenter", "lib.legacy.stages"),
 }
 
 

@@ -18,7 +18,7 @@ from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_s
 from lib.files.reading import StoredImage
 from lib.files.values import read_bands
 from lib.inference.jobs import count_pixels
-from lib.plan import choose_factor
+from lib.legacy.stages import choose_factor
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.image import Picture
 from lib.preprocessing.resampling import upsample_cells
@@ -60,7 +60,7 @@ class FeatureReader:
         model, size = self.segmenter.model, self.spixel_size
         for file in filter(count_pixels, files):
             shape = read_image_shape(file)
-            factor = choose_factor(model.pipeline, shape, size, has_detector=model.contours is not None)
+            factor = choose_factor(model, shape, size)
             n_bytes = _IMAGE_BYTES + _DOWNSAMPLED_BYTES / factor**2 + _SPIXEL_BYTES / size**2
             check_memory(
                 n_bytes * math.prod(shape), f"classifying {file}", "split it, or raise `spixel_size`"

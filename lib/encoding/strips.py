@@ -1,7 +1,7 @@
 """Run the networks on horizontal strips of a large image, which bounds their memory."""
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,11 +34,25 @@ class Strip(NamedTuple):
 
     rows: slice  # of the result
     with_context: slice  # of the input
+    image_height: int
 
     def crop(self, maps: Tensor) -> Tensor:
         """Remove the context from the output (B, C, h, W) of a network."""
         top = self.with_context.start
         return maps[:, :, self.rows.start - top : self.rows.stop - top]
+
+    def write(self, part: Tensor, maps: Tensor | None, folder: Path | None = None) -> Tensor:
+        """Write the output of a network into the `maps` (B, C, H, W) of the whole images, and return them.
+
+        For the first strip, `maps` is None. They are then allocated, in a temporary file of `folder`, if any.
+        """
+        if self.rows == slice(0, self.image_height) and folder is None:
+            return part
+        if maps is None:
+            size = len(part), self.image_height, part.shape[3], part.shape[1]
+            maps = allocate(size, part.device, folder=folder).movedim(-1, 1)
+        maps[:, :, self.rows] = self.crop(part)
+        return maps
 
 
 def split_for_detector(shape: tuple[int, int]) -> Iterator[Strip]:
@@ -52,29 +66,12 @@ def split_for_detector(shape: tuple[int, int]) -> Iterator[Strip]:
     return _split_rows(height, n_rows, _DETECTOR_OVERLAP)
 
 
-def compute_in_strips(
-    compute_rows: Callable[[slice], Tensor],
-    shape: tuple[int, int],
-    model: SuperpixelModel,
-    folder: Path | None = None,
-) -> Tensor:
-    """Assemble the features (B, C, H, W) of images from `compute_rows`, which runs `model` on some rows.
-
-    The result is in a temporary file of `folder`, if one is given.
-    """
+def split_for_features(shape: tuple[int, int], model: SuperpixelModel) -> Iterator[Strip]:
+    """Yield the strips of an image (H, W) for the feature networks of a model."""
     height, width = shape
-    n_rows, n_context = height, 0
     if height * width > WHOLE_PIXELS and (overlap := measure_overlap(model)) is not None:
-        n_rows, n_context = _count_rows(width, _STRIP_PIXELS, overlap), overlap
-    if n_rows >= height and folder is None:
-        return compute_rows(slice(0, height))
-    for strip in _split_rows(height, n_rows, n_context):
-        part = compute_rows(strip.with_context)
-        if strip.rows.start == 0:
-            size = len(part), height, width, part.shape[1]
-            features = allocate(size, part.device, folder=folder).movedim(-1, 1)
-        features[:, :, strip.rows] = strip.crop(part)
-    return features
+        return _split_rows(height, _count_rows(width, _STRIP_PIXELS, overlap), overlap)
+    return _split_rows(height, height, 0)
 
 
 def _count_rows(width: int, n_pixels: int, overlap: int) -> int:
@@ -85,7 +82,7 @@ def _count_rows(width: int, n_pixels: int, overlap: int) -> int:
 def _split_rows(height: int, n_rows: int, overlap: int) -> Iterator[Strip]:
     for start in range(0, height, n_rows):
         stop = min(start + n_rows, height)
-        yield Strip(slice(start, stop), slice(max(0, start - overlap), min(height, stop + overlap)))
+        yield Strip(slice(start, stop), slice(max(0, start - overlap), min(height, stop + overlap)), height)
 
 
 @torch.no_grad()

@@ -6,7 +6,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from lib.legacy.boundary_network import ExtraContourNetwork
-from lib.legacy.encoder import GatedEncoder
 from lib.networks.layers import resize_like
 from lib.preprocessing.network_input import Window
 from model import CompositeSSNModel as ReferenceComposite, FeatureExtractor
@@ -39,8 +38,6 @@ class CompositeSSNModel(ReferenceComposite):
 
     stored_name = "composite_1_8"
     takes_descriptors = True
-    is_legacy = True
-    encoder_class = GatedEncoder
 
     def _add_extra_networks(self) -> None:
         self.extra_contours = ExtraContourNetwork(self.n_descriptors, with_foreground=self.with_foreground)

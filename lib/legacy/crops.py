@@ -137,9 +137,7 @@ class ExtraContourCrops(TrainingCrops):
         image = check_image(self.dataset[idx])
         picture = _to_picture(image, is_flow=self.is_flow)
         factor = math.ceil(math.sqrt(math.prod(picture.shape) / _MAX_PIXELS))
-        is_halved = (
-            self.settings.variant.halves_image and math.prod(picture.shape) >= self.settings.min_pixels
-        )
+        is_halved = self.settings.downsampling > 1 and math.prod(picture.shape) >= self.settings.min_pixels
         factor *= self.settings.downsampling if is_halved else 1
         picture = picture.downsample(factor)
         if picture.flow is not None:

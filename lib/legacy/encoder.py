@@ -5,18 +5,24 @@ of the boundary network. Stored checkpoints depend on them.
 """
 
 import sys
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Sequence
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from lib.encoding.descriptors import Cues
-from lib.encoding.encoder import Encoder, PixelMaps, append_features
-from lib.encoding.guidance import choose_cell_size, describe_channels
+from lib.encoding.encoder import (
+    Described,
+    Encoder,
+    PixelMaps,
+    append_features,
+    collect_maps,
+    fit_given_features,
+)
+from lib.encoding.guidance import Guidance, choose_cell_size, describe_channels
 from lib.encoding.motion import CameraFit, Motion, describe_flow
-from lib.encoding.strips import compute_in_strips
+from lib.encoding.strips import split_for_features
 from lib.legacy.ranks import NetworkInput, describe_ranks
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
@@ -36,51 +42,49 @@ TRAINED_FIT = CameraFit(border_weight=0.0, curvature_penalty=0.0, n_l1_fits=sys.
 class GatedEncoder(Encoder):
     """The encoder of `lib.legacy.composite.CompositeSSNModel`."""
 
-    def _encode_groups(
-        self, pictures: Sequence[Picture], plan: Plan, given: Tensor | None, folder: Path | None
-    ) -> Iterator[list[PixelMaps]]:
-        return ([self._encode_gated(picture, plan, given, folder)] for picture in pictures)
+    def describe(self, pictures: Sequence[Picture], plan: Plan) -> list[list[Described]]:
+        return [[image] for group in super().describe(pictures, plan) for image in group]
 
-    def _encode_gated(
-        self, picture: Picture, plan: Plan, given: Tensor | None, folder: Path | None
-    ) -> PixelMaps:
-        small = picture.downsample(plan.factor)
+    def _guide(self, picture: Picture, small: Picture, factor: int) -> Guidance:
+        return Guidance(self.model.pipeline, small.shape, self.weight)  # It depends on the gates.
+
+    @torch.no_grad()
+    def __call__(
+        self, group: Sequence[Described], plan: Plan, given: Tensor | None = None
+    ) -> list[PixelMaps]:
+        ((_, picture, small, _),) = group
         settings, factor = self.model.pipeline, plan.factor
         with self.stopwatch.stage("conversion"):
             described, motion = self._describe_own(small, factor)
             trust = described.reliability if self.weight > 0 else 0.0
             speed = motion.cues(settings) if motion is not None and trust > 0 else None
-            others = small if speed is None else replace(small, flow=None)
-            guidance = describe_channels(picture, others, factor, settings, weight=self.weight)
+            skipped = None if speed is None else "flow"
+            guidance = describe_channels(
+                picture, small, factor, settings, weight=self.weight, skipped=skipped
+            )
         is_guided = trust > 0 or bool(guidance.cues)
-        contours = self._detect([small], plan)[0] if plan.with_contours else None
+        contours = self._detect(group, plan)[0] if plan.with_contours else None
         if contours is not None and trust > 0:
             predicted, trust = self._predict(described, speed, small.rgb, contours)
-            guidance = guidance._replace(cues=[*guidance.cues, predicted])
+            guidance = guidance.with_cues(predicted)
 
         n_base, guide, residual = self.model.position_channels.stop, guidance.features(), None
         if speed is not None and speed.features is not None:
             residual = upsample_cells(speed.features, speed.factor, small.shape)
-
-        def compute_rows(rows: slice) -> Tensor:
-            features = self._run_network([small], plan.n_spixels, described.channels[None], rows)
+        features = None if given is None else fit_given_features(given, picture, plan)
+        for strip in split_for_features(small.shape, self.model) if given is None else ():
+            rows = strip.with_context
+            part = self._run_network([small], plan, described.channels[None], rows)
             if trust == 0 and residual is None:
-                features = features[:, :n_base]
-            features[:, n_base:] *= trust
+                part = part[:, :n_base]
+            part[:, n_base:] *= trust
             if residual is not None:  # The speed is added to the last learned feature.
-                features[:, -1:] += to_device(as_batch(residual[rows]), self.device)
-            features[:, n_base:] *= self.weight
-            return append_features(features, 0, None if guide is None else guide[None, rows])
-
-        features = (
-            compute_in_strips(compute_rows, small.shape, self.model, folder) if given is None else given
-        )
-        extra_maps = (
-            guidance.contours() if plan.with_contours else None,
-            guidance.merge_features(),
-            guidance.steps(),
-        )
-        return PixelMaps(picture, small, plan, features, contours, *extra_maps, is_guided)
+                part[:, -1:] += to_device(as_batch(residual[rows]), self.device)
+            part[:, n_base:] *= self.weight
+            part = append_features(part, 0, None if guide is None else guide[None, rows])
+            features = strip.write(part, features, plan.request.features_dir)
+        maps = collect_maps(group[0]._replace(guidance=guidance), features, contours, plan)
+        return [maps._replace(is_guided=is_guided)]
 
     def _raw_channels(self, small: Picture, factor: int) -> np.ndarray:
         return self._describe_own(small, factor)[0].channels
@@ -91,7 +95,7 @@ class GatedEncoder(Encoder):
             motion = describe_flow(small.flow, TRAINED_FIT)
             return describe_motion(motion, small.shape), motion
         assert small.extra is not None
-        is_halved = factor > 1 and self.model.pipeline.variant.halves_image
+        is_halved = min(factor, self.model.pipeline.downsampling) > 1
         return describe_ranks(small.extra, choose_cell_size(small.shape, is_halved=is_halved)), None
 
     def _predict(

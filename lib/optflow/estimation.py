@@ -82,7 +82,7 @@ def estimate_flow(
 
 def choose_preset(settings: PipelineSettings) -> str:
     """Return the preset for a model. At half resolution, slower flow would take a third of its time."""
-    return QUICK if settings.variant.uses_quick_flow else ADAPTIVE
+    return QUICK if settings.downsampling > 1 else ADAPTIVE
 
 
 def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: str = ADAPTIVE) -> np.ndarray:

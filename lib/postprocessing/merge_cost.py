@@ -17,7 +17,7 @@ THIN_WIDTH = 0.67  # Higher values leave fewer fragments along objects, but lose
 
 def merge_cost(graph: RegionGraph) -> np.ndarray:
     """Return the default cost of merging the two regions of each edge, (E,), for any model and count."""
-    if not graph.settings.variant.uses_boundary_cost or graph.boundaries.log_strengths is None:
+    if graph.uses_ward or graph.boundaries.log_strengths is None:
         return ward_cost(graph)
     return boundary_cost(graph)
 
@@ -35,7 +35,7 @@ def boundary_cost(graph: RegionGraph) -> np.ndarray:
     squares[:, columns.position] = 0
     distance = np.sqrt(_sum_columns(squares))
     boundary = graph.boundary_strengths() ** (BOUNDARY_POWER * graph.contour_weight)
-    thickness = np.minimum(graph.thinner_widths() / graph.settings.thin_width, 1) ** THINNESS_POWER
+    thickness = np.minimum(graph.thinner_widths() / graph.thin_width, 1) ** THINNESS_POWER
     one, other = graph.sizes.take(graph.edges)
     dissimilarity = distance * boundary * thickness + COLOR_WEIGHT * color + POSITION_WEIGHT * position
     return one * other / (one + other) * dissimilarity
@@ -57,7 +57,7 @@ def ward_cost(graph: RegionGraph) -> np.ndarray:
     if graph.boundaries.log_strengths is None:
         return costs
     costs *= graph.boundary_strengths() ** (1.5 * graph.contour_weight)
-    costs *= np.minimum(graph.thinner_widths() / graph.settings.thin_width, 1)
+    costs *= np.minimum(graph.thinner_widths() / graph.thin_width, 1)
     return costs * np.sqrt(np.minimum(4 * np.minimum(one, other) / np.maximum(one, other), 1))
 
 

@@ -3,7 +3,7 @@
 A pixel is valid unless it is nodata, NaN, fully transparent or outside the mask. Invalid pixels affect
 neither the scaling, nor the extra channels, nor any measurement. Two rules keep the labels that programs rely
 on. Transparent pixels, and the nodata of video frames, are segmented as white instead of getting the label
--1. The networks of a model without `Variant.hides_outside` take the pixels outside a mask as context.
+-1. The networks of a full-resolution model take the pixels outside a mask as context.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,10 +1,12 @@
 """Hide the pixels outside a mask, skip its empty rows and columns, and size the superpixels of its parts."""
 
 import math
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 from scipy import ndimage
+
+WindowIndex: TypeAlias = tuple[np.ndarray, ...]  # rows (h, 1) and columns (1, w), which may have gaps
 
 _CONTEXT = 16  # pixels around a sparse mask that the networks take as input
 # A window may get twice the resolution of its image, so it saves time only below half of each side.
@@ -17,6 +19,10 @@ class Quotas(NamedTuple):
     counts: np.ndarray  # (n_parts,)
     pixels: np.ndarray  # (2, n_parts): row and column of one pixel of each part
 
+    def downsample(self, factor: int) -> "Quotas":
+        """Return the quotas for the downsampled mask."""
+        return self._replace(pixels=self.pixels // factor)
+
 
 def find_quotas(mask: np.ndarray, spixel_size: float) -> Quotas:
     """Give each 4-connected part of a mask (H, W) superpixels for its own area, but at least one."""
@@ -27,7 +33,7 @@ def find_quotas(mask: np.ndarray, spixel_size: float) -> Quotas:
     return Quotas(counts, np.stack(np.unravel_index(pixels, mask.shape)))
 
 
-def find_window(mask: np.ndarray) -> tuple[np.ndarray, ...] | None:
+def find_window(mask: np.ndarray) -> WindowIndex | None:
     """Return an index of the rows and columns near a sparse mask; None if these are too many.
 
     The window keeps the aspect ratio of the image, on which the weight of the position depends.
@@ -38,6 +44,17 @@ def find_window(mask: np.ndarray) -> tuple[np.ndarray, ...] | None:
         return None
     nearest = (np.argsort(each, kind="stable")[: math.ceil(fraction * len(each))] for each in distances)
     return np.ix_(*map(np.sort, nearest))
+
+
+def paste_values(
+    values: np.ndarray, fill: np.ndarray | int, *, window: WindowIndex | None, shape: tuple[int, int]
+) -> np.ndarray:
+    """Return the values (..., h, w) of a window in maps (..., H, W) of the whole image."""
+    if window is None:
+        return values
+    pasted = np.full((*values.shape[:-2], *shape), fill, values.dtype)
+    pasted[..., window[0], window[1]] = values
+    return pasted
 
 
 def fill_invalid(values: np.ndarray, valid: np.ndarray | None) -> np.ndarray:

@@ -3,24 +3,14 @@
 from typing import NamedTuple
 
 
-class Variant(NamedTuple):
-    """Choices of the method that follow from the settings of a checkpoint; see `PipelineSettings.variant`."""
-
-    hides_outside: bool  # If False, the networks take the pixels outside a mask as context.
-    dissolves_rims: bool  # If False, thin fragments are dissolved by their shape alone.
-    uses_boundary_cost: bool  # If False, regions merge by Ward's linkage, with a fixed `thin_width`.
-    doubles_labels: bool  # If False, labels are upsampled with a joint bilateral filter.
-    halves_image: bool  # If False, the detector and the descriptors halve their own input.
-    uses_quick_flow: bool  # If False, flow is estimated with the slower preset.
-
-
 class PipelineSettings(NamedTuple):
     """The resolution at which a model works, its postprocessing, and the weights of extra channels.
 
     A model holds these settings as its attribute `pipeline`. Lengths are in pixels of the downsampled image.
     The defaults apply to models that work at full resolution. The default model has other values, which
     `load_model("fast").model.pipeline` shows. Settings that depend on the number of superpixels are in
-    `MergeSettings`. Changing a setting that has no effect on the model gives a warning.
+    `MergeSettings`. Further settings of older checkpoints are accepted, and changing one that has no effect
+    on the model gives a warning.
 
     Attributes
     ----------
@@ -35,16 +25,6 @@ class PipelineSettings(NamedTuple):
     fine_width : float or None
         Before region merging, the image is oversegmented into superpixels of at most this width. Large images
         get wider ones. With None, only `fine_factor` sets their number.
-    dissolves_only_lines : bool
-        Dissolve only the fragments without a block of 2x2 pixels. If False, the width of a dissolved
-        fragment grows with the width of the superpixels, up to about 6 pixels. Models that work at half
-        resolution dissolve rims instead, unless they are composites with a boundary network.
-    min_dissolved_width : float
-        No fragment is dissolved if the requested superpixels are narrower than this. Models that dissolve
-        rims ignore this setting too.
-    thin_width : float
-        The cost of merging a narrower region falls with its width. Models that work at half resolution derive
-        this width from the area of the superpixels instead.
     n_refinement_rounds : int
         Rounds of boundary refinement. Each round moves a boundary by at most one pixel.
     click_color_weight : float
@@ -64,14 +44,9 @@ class PipelineSettings(NamedTuple):
         Weight of the surface normals of scalar channels in the cost of a merge.
     motion_weight, motion_edge_weight : float
         Weights of the speed relative to the background, as a pixel feature and in the boundary map.
-    learned_channel_weight, learned_flow_weight, foreground_weight, full_confidence : float
-        Only composites with a boundary network, such as `flow`, use these settings. The first three weight
-        its outputs. The outputs for flow count fully if the mean probability on the predicted boundaries
-        reaches `full_confidence`.
-    small_area, guided_small_area : float
-        These are accepted, but have no effect.
     """
 
+    # Only `lib.legacy` reads the fields in its `EARLIER_SETTINGS`. Their position is part of the interface.
     # The settings for RGB were chosen on BSDS500 val, and those of clicks also on DAVIS train and val.
     downsampling: int = 1
     min_pixels: int = 0
@@ -101,9 +76,9 @@ class PipelineSettings(NamedTuple):
     full_confidence: float = 0.72
 
     @property
-    def variant(self) -> Variant:
-        """Choices of the method. All are off at full resolution, so those checkpoints keep their labels."""
-        return Variant._make(self.downsampling > 1 for _ in Variant._fields)
+    def variant(self) -> str:
+        """The method that the model runs: "half_resolution", or "full_resolution" for older checkpoints."""
+        return "half_resolution" if self.downsampling > 1 else "full_resolution"
 
 
 # The settings of the pretrained model `fast`, and of new models that work at half resolution.

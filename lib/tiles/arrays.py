@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from lib.files.images import ImageReader
+from lib.plan import check_spixel_size
 from lib.preprocessing.scaling import ValueRange, check_value_range
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter, check_spixel_size
+from lib.segmenter import Segmenter
 from lib.tiles.grid import assemble, plan_tiles, shape_of
 
 if TYPE_CHECKING:

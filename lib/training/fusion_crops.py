@@ -21,8 +21,8 @@ from torch import Tensor
 
 from lib.datasets.base import SegmentedImage, check_image, renumber
 from lib.encoding.guidance import describe_channels
+from lib.legacy.stages import choose_factor
 from lib.networks.fusion import INPUT_STRIDES
-from lib.plan import choose_factor
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.network_input import InputScales, model_input, rgb_to_lab
 from lib.preprocessing.resampling import fit_extra, resize_flow
@@ -150,7 +150,7 @@ class FusionCrops(TrainingCrops):
             raise InputError(f"{image.name} has no extra channels, but a composite model needs them")
         height, width = image.image_rgb.shape[:2]
         usual_width = math.sqrt(height * width / 200)
-        factor = choose_factor(self.model.pipeline, (height, width), usual_width, has_detector=True)
+        factor = choose_factor(self.model, (height, width), usual_width)
         image = image._replace(annotations=[image.annotations[rng.integers(len(image.annotations))]])
         if is_real and rng.random() < 0.5:
             max_zoom = _MAX_FLOW_ZOOM if self.is_flow else _MAX_ZOOM

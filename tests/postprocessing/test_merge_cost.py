@@ -10,7 +10,6 @@ from skimage.data import coffee
 from lib.evaluation.methods import NetworkMethod
 from lib.postprocessing.merge_cost import merge_cost
 from lib.postprocessing.region_graph import Columns, build_region_graph
-from lib.runtime.pipeline_settings import PipelineSettings
 from ssn_superpixels import InputError, Segmenter
 
 IMAGE = coffee()[::8, ::8]
@@ -23,9 +22,7 @@ def graph():
     values = torch.tensor([[0.0, 0, 0, 0, 0, 0, 0], [12, 3, 0, 4, 6, 8, 84]])
     graph = build_region_graph(leaves, values[leaves].movedim(-1, 0), np.full((4, 8), 0.45, np.float32))
     columns = Columns.from_counts(n_learned=1, n_pixel_features=7)
-    return graph._replace(
-        columns=columns, settings=PipelineSettings(downsampling=2, thin_width=8), contour_weight=2
-    )
+    return graph._replace(columns=columns, thin_width=8, uses_ward=False, contour_weight=2)
 
 
 def test_the_cost_equals_the_formula(graph):
@@ -94,4 +91,4 @@ def test_changed_settings_without_an_effect_give_a_warning():
             segmenter(IMAGE, 20)
             segmenter.model.pipeline = segmenter.model.pipeline._replace(**changes)
             segmenter(IMAGE, 20)
-        assert [str(each.message).split("`")[1] for each in caught] == [f"pipeline.{key}" for key in unused]
+        assert {str(each.message).split("`")[1] for each in caught} == {f"pipeline.{key}" for key in unused}

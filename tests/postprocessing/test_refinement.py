@@ -9,8 +9,8 @@ from skimage.measure import label
 from skimage.segmentation import slic
 
 from lib.inference.tracking import Tracker
+from lib.legacy.stages import choose_factor
 from lib.metrics import score_label_maps
-from lib.plan import choose_factor
 from lib.postprocessing.connectivity import find_components
 from lib.postprocessing.merge_tree import merge_graph
 from lib.postprocessing.refinement import settle_borders
@@ -139,4 +139,4 @@ def test_photos_of_many_pixels_are_halved(segmenter):
     shape = 1230, 1640
     picture = segmenter.prepare(np.zeros((*shape, 3), np.uint8))
     assert segmenter.encode(picture, 500).factor == 2  # superpixels are 64 pixels wide
-    assert choose_factor(segmenter.model.pipeline, shape, 41, has_detector=True) == 1
+    assert choose_factor(segmenter.model, shape, 41) == 1
