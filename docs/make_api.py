@@ -58,7 +58,7 @@ def public_members(owner: Any) -> Iterator[tuple[str, Any]]:
 
 
 def parameters_of(function: Any) -> list[inspect.Parameter]:
-    """Return the parameters of a function or a class, without `self` and the settings of older checkpoints."""
+    """Return the parameters of a function or a class, without `self` and those of older checkpoints."""
     hidden = EARLIER_SETTINGS if function is PipelineSettings else ["self"]
     return [each for each in inspect.signature(function).parameters.values() if each.name not in hidden]
 

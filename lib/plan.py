@@ -94,7 +94,6 @@ class Request(NamedTuple):
     with_features: bool = False
     with_soft_assignment: bool = False
     features_dir: Path | None = None
-    crops: bool = True  # False segments the whole image, even if its mask is sparse.
 
 
 class Area(NamedTuple):
@@ -192,7 +191,7 @@ class Planner:
     ) -> Plan:
         """Resolve the settings for an image. `factor` is that of maps which have been encoded already."""
         pipeline, options = self.model.pipeline, self.options
-        window = self._find_window(picture) if request.crops else None
+        window = self._find_window(picture)
         area, n_in_area, quotas = self._count(picture, window, request)
         check_n_spixels(n_in_area, area.n_pixels)
         width = math.sqrt(area.n_pixels / n_in_area)

@@ -11,6 +11,7 @@ import torch
 from skimage.data import coffee
 
 import lib
+from helpers import agreement
 from lib.files.weights import shipped_weights
 from lib.segmenter import Segmenter
 
@@ -111,6 +112,38 @@ def test_stages_give_the_result_of_the_call():
     maps = segmenter.encode(segmenter.prepare(IMAGE), 30)
     graph = segmenter.oversegment(maps, 30)
     np.testing.assert_array_equal(segmenter.merge(maps, graph, 30).labels, segmenter(IMAGE, 30).labels)
+
+
+@pytest.mark.parametrize(("name", "zoom"), [("fast", 1), ("fast", 3), ("fast_flow", 1)])
+def test_all_calls_give_the_same_labels_in_a_sparse_mask(name, zoom, device):
+    image = coffee()[:250].repeat(zoom, axis=0).repeat(zoom, axis=1)
+    mask = np.zeros(image.shape[:2], bool)
+    mask[90 * zoom : 150 * zoom, 200 * zoom : 300 * zoom] = mask[90 * zoom :, -30:][:20] = True
+    segmenter, inputs = Segmenter.from_checkpoint(name, device=device), {"mask": mask}
+    if name == "fast_flow":
+        inputs["flow"] = (image[..., :2] > 150).astype(np.float32)
+    plain = segmenter(image, 30, **inputs)
+    assert plain.reduced_by == min(zoom, 2)
+    maps = segmenter.encode(segmenter.prepare(image, **inputs), 30)
+    for regions in (
+        segmenter.merge(maps, segmenter.oversegment(maps, 30), 30),
+        segmenter(image, 30, with_soft_assignment=True, **inputs),
+        segmenter(image, 30, pixel_features=segmenter.features(image, 30, **inputs), **inputs),
+    ):
+        assert agreement(regions.labels[mask], plain.labels[mask]) > 0.999
+        np.testing.assert_array_equal(regions.labels >= 0, mask)
+
+
+def test_the_soft_assignment_of_a_sparse_mask_covers_the_image():
+    mask = np.zeros((200, 300), bool)
+    mask[20:50, 200:240] = mask[150:170, 10:30] = True
+    options = {"mask": mask, "connected": False, "with_soft_assignment": True}
+    regions = Segmenter.from_checkpoint()(coffee()[:200, :300], 12, **options)
+    assignment = regions.soft_assignment
+    np.testing.assert_array_equal(assignment.labels()[0].numpy()[mask], regions.labels[mask])
+    ones = assignment.reconstruct(torch.ones(1, 1, 200, 300))[0, 0], assignment.to_sparse().to_dense().sum(1)
+    for each in ones:
+        np.testing.assert_allclose(each.reshape(mask.shape), mask, atol=1e-5)
 
 
 def test_levels_share_one_hierarchy_whose_graph_is_up_to_date():

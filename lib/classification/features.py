@@ -21,6 +21,7 @@ from lib.inference.jobs import count_pixels
 from lib.legacy.stages import choose_factor
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.image import Picture
+from lib.preprocessing.masks import paste_values
 from lib.preprocessing.resampling import upsample_cells
 from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory
@@ -95,13 +96,15 @@ class FeatureReader:
 
     def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
         """Return superpixels, the mean (S,) of each learned feature, and the boundary map (H, W)."""
-        regions, learned, boundaries = segment_with_maps(self.segmenter, picture, self.spixel_size)
-        rows, cols = (np.arange(length, dtype=np.int32) // regions.reduced_by for length in picture.shape)
-        pairs = regions.labels.ravel() - OUTSIDE, (rows[:, None] * learned.shape[2] + cols).ravel()
-        overlaps = csr_array((np.ones(regions.labels.size, np.float32), pairs))  # superpixels by cells
+        regions, learned, boundaries, window = segment_with_maps(self.segmenter, picture, self.spixel_size)
+        labels = regions.labels if window is None else regions.labels[window]
+        rows, cols = (np.arange(length, dtype=np.int32) // regions.reduced_by for length in labels.shape)
+        pairs = labels.ravel() - OUTSIDE, (rows[:, None] * learned.shape[2] + cols).ravel()
+        overlaps = csr_array((np.ones(labels.size, np.float32), pairs))  # superpixels by cells
         means = [((overlaps @ each.ravel())[1:] / regions.sizes).astype(np.float32) for each in learned]
-        boundaries = upsample_cells(255 * boundaries[..., None], regions.reduced_by, picture.shape)
-        return regions, means, np.rint(boundaries[..., 0]).astype(np.uint8)
+        boundaries = upsample_cells(255 * boundaries[..., None], regions.reduced_by, labels.shape)
+        boundaries = np.rint(boundaries[..., 0]).astype(np.uint8)
+        return regions, means, paste_values(boundaries, 0, window=window, shape=picture.shape)
 
     def _find_factor(self, idx: int, file: Path, stored: StoredImage) -> float:
         """Return the factor to the scale of the first image, or from `idx` 1 on, of its extra files."""

@@ -1,11 +1,13 @@
 """Hide the pixels outside a mask, skip its empty rows and columns, and size the superpixels of its parts."""
 
 import math
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 from scipy import ndimage
+from torch import Tensor
 
+Maps = TypeVar("Maps", np.ndarray, Tensor)
 WindowIndex: TypeAlias = tuple[np.ndarray, ...]  # rows (h, 1) and columns (1, w), which may have gaps
 
 _CONTEXT = 16  # pixels around a sparse mask that the networks take as input
@@ -46,13 +48,14 @@ def find_window(mask: np.ndarray) -> WindowIndex | None:
     return np.ix_(*map(np.sort, nearest))
 
 
-def paste_values(
-    values: np.ndarray, fill: np.ndarray | int, *, window: WindowIndex | None, shape: tuple[int, int]
-) -> np.ndarray:
+def paste_values(values: Maps, fill: Any, *, window: WindowIndex | None, shape: tuple[int, int]) -> Maps:
     """Return the values (..., h, w) of a window in maps (..., H, W) of the whole image."""
     if window is None:
         return values
-    pasted = np.full((*values.shape[:-2], *shape), fill, values.dtype)
+    size = *values.shape[:-2], *shape
+    pasted: Any = (
+        values.new_full(size, fill) if isinstance(values, Tensor) else np.full(size, fill, values.dtype)
+    )
     pasted[..., window[0], window[1]] = values
     return pasted
 
