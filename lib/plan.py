@@ -270,14 +270,20 @@ class Planner:
     ) -> tuple[Area, int, Quotas | None]:
         """Return the area of the grid, the number of superpixels in it, and their division among its parts.
 
-        For a `spixel_size`, the grid is that of the image without its mask.
+        For a `spixel_size`, region merging gives each part its number, so the grid can ignore the mask.
         """
         mask = picture.mask if picture.mask is None or window is None else picture.mask[window]
         shape, size = picture.shape if mask is None else mask.shape, request.spixel_size
         if size is None:
             return Area(shape, mask), request.n_spixels, None
         n_spixels = count_superpixels(size, shape)
-        return Area(shape), n_spixels, None if mask is None else find_quotas(mask, float(size))
+        if mask is None:
+            return Area(shape), n_spixels, None
+        quotas = find_quotas(mask, float(size))
+        if request.connected and self.options.is_merged(n_spixels):
+            return Area(shape), n_spixels, quotas
+        area = Area(shape, mask)
+        return area, max(round(area.n_pixels / float(size) ** 2), len(quotas.counts)), None
 
     def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int]:
         """Return the factor that the options ask for, and the factor that the model would choose."""

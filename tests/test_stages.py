@@ -146,6 +146,28 @@ def test_the_soft_assignment_of_a_sparse_mask_covers_the_image():
         np.testing.assert_allclose(each.reshape(mask.shape), mask, atol=1e-5)
 
 
+@pytest.mark.parametrize("shape", [(1, 32, 25, 38), (1, 32, 200, 300), (32, 100, 150), (2, 32, 100, 150)])
+@pytest.mark.parametrize("name", ["fast", "flow"])
+def test_features_of_another_size_are_rejected_by_name(name, shape):
+    with pytest.raises(ValueError, match=r"`pixel_features` must be a tensor \(1, C, 100, 150\)"):
+        Segmenter.from_checkpoint(name)(IMAGE, 30, pixel_features=torch.zeros(shape), flow=IMAGE[..., :2] / 9)
+
+
+@pytest.mark.parametrize("name", ["mask", "extra", "flow", "within", "focus", "value_range"])
+def test_inputs_next_to_a_prepared_image_are_rejected_by_name(name):
+    segmenter = Segmenter.from_checkpoint("none")
+    with pytest.raises(ValueError, match=f"`{name}` cannot be added"):
+        segmenter(segmenter.prepare(IMAGE), 30, **{name: IMAGE[..., 0] > 100})
+
+
+def test_a_size_without_merging_counts_the_pixels_in_the_mask():
+    mask = np.zeros((300, 400), bool)
+    mask[23:63, 34:84] = mask[205:245, 306:356] = True
+    segmenter = Segmenter.from_checkpoint(fine_factor=1)
+    assert 30 <= segmenter(coffee()[:300, :400], spixel_size=10, mask=mask).n_measured <= 42
+    assert segmenter(coffee()[:300, :400], spixel_size=10, mask=mask, exact=True).n_measured == 40
+
+
 def test_levels_share_one_hierarchy_whose_graph_is_up_to_date():
     regions = Segmenter.from_checkpoint(shipped_weights("contour"), reduce=2)(IMAGE, 30)
     assert regions.at(20).at(10).at(5).tree is regions.tree

@@ -71,7 +71,7 @@ class GatedEncoder(Encoder):
         n_base, guide, residual = self.model.position_channels.stop, guidance.features(), None
         if speed is not None and speed.features is not None:
             residual = upsample_cells(speed.features, speed.factor, small.shape)
-        features = None if given is None else fit_given_features(given, picture, plan)
+        features = None if given is None else fit_given_features(given, group[0], plan)
         for strip in split_for_features(small.shape, self.model) if given is None else ():
             rows = strip.with_context
             part = self._run_network([small], plan, described.channels[None], rows)
