@@ -82,12 +82,29 @@ def resize_like(scale: Tensor, x: Tensor, window: Window | None) -> Tensor:
 
 def upsample_cropped(scale: Tensor, like: Tensor, factor: int = 2) -> Tensor:
     """Upsample by exactly `factor`, and crop to `like`. Stretching to an odd size would shift the map."""
-    upsampled = F.interpolate(scale, scale_factor=factor, mode="bilinear")
-    height, width = like.shape[2:]
+    return crop_to(F.interpolate(scale, scale_factor=factor, mode="bilinear"), *like.shape[2:])
+
+
+def crop_to(x: Tensor, height: int, width: int) -> Tensor:
+    """Return the top left part of maps (B, C, H, W)."""
     if torch.compiler.is_compiling():  # The strides of a slice would tie an exported graph to one parity.
-        rows, cols = torch.arange(height, device=like.device), torch.arange(width, device=like.device)
-        return upsampled.index_select(2, rows).index_select(3, cols)
-    return upsampled[:, :, :height, :width]
+        rows, cols = torch.arange(height, device=x.device), torch.arange(width, device=x.device)
+        return x.index_select(2, rows).index_select(3, cols)
+    return x[:, :, :height, :width]
+
+
+def pad_to_multiple(x: Tensor, multiple: int) -> Tensor:
+    """Pad maps (B, C, H, W) by reflection at the bottom and the right, until both sides are multiples.
+
+    Strided convolutions were trained on such sizes. At others, their last window covers more zero padding,
+    which they take for an edge. Unlike `F.pad`, indexing also works for the smallest maps, and in an export.
+    """
+    pixels = x.movedim(1, -1)  # The result is in channels-last memory.
+    for dim, length in enumerate(x.shape[2:], 1):
+        if torch.compiler.is_compiling() or length % multiple:
+            idx = torch.arange((length + multiple - 1) // multiple * multiple, device=x.device)
+            pixels = pixels.index_select(dim, (length - 1 - (length - 1 - idx).abs()).clamp(min=0))
+    return pixels.movedim(-1, 1)
 
 
 def without_position(channels: Tensor) -> Tensor:
