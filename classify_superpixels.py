@@ -75,12 +75,9 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     dataset: Any = cli.open_dataset(args, "data_root")
     dataset.extras = cli.check_channels(args, loaded, dataset.extras)
     jobs = plan_jobs(args, loaded, [file for files in dataset.label_files for file in files])
-    reader = dataset.reader._replace(
-        extra_bands=tuple(args.extra_bands or ()), pixel_spacing=args.pixel_spacing
-    )
-    features = lib.FeatureReader(segmenter, args.spixel_size, reader)
+    features = lib.FeatureReader(segmenter, args.spixel_size, dataset.reader)
     features.check_memory([*dataset.image_files, *(job.image for job in jobs)])
-    features.reader = dataset.reader = lib.choose_bands(reader, dataset.image_files[0])
+    features.reader = dataset.reader = lib.choose_bands(dataset.reader, dataset.image_files[0])
     with lib.own_folder(args.out_dir):
         classes = lib.find_classes(dataset, class_field=args.class_field, label_maps=args.label_maps)
         weights = Path(args.base_model_weights)

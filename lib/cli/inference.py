@@ -31,7 +31,7 @@ from lib.cli.options import (
     open_segmenter,
     option,
 )
-from lib.cli.types import AUTO_BOOL, BOOL, FLAG, non_negative_float, positive_int
+from lib.cli.types import AUTO_BOOL, BOOL, FLAG, PIXEL_SPACING, non_negative_float, positive_int
 from lib.runtime.defaults import ANNOTATION_SUFFIXES, NO_NETWORK, OVERLAYS
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT, logged
@@ -172,6 +172,7 @@ class _Outputs:
         needs="enforce_connectivity",
         of_images=True,
     )
+    pixel_spacing = option(**PIXEL_SPACING, needs="save_outlines", of_images=True)
     save_annotations = option(
         "write the superpixels for annotation tools as .json (per image, or one file for all) or .zip",
         of_images=True,

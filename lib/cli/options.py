@@ -303,9 +303,10 @@ def read_fields(options: Mapping[str, Any], cls: Callable[..., Settings], **othe
 
 
 def image_reader(args: argparse.Namespace) -> lib.ImageReader:
-    """Return the settings of reading that `--value_range` and `--bands` describe."""
+    """Return the settings of reading that the options describe."""
     value_range, bands = (values and tuple(values) for values in (args.value_range, args.bands))
-    return lib.ImageReader(value_range, bands)
+    extra_bands = tuple(getattr(args, "extra_bands", None) or ())
+    return lib.ImageReader(value_range, bands, extra_bands, getattr(args, "pixel_spacing", None))
 
 
 def channel_options(args: argparse.Namespace) -> dict[str, Any] | None:

@@ -131,7 +131,8 @@ def _trace_tile(
     regions = Superpixels(labels, np.zeros((*labels.shape, 3), np.uint8), len(numbers))
     bands = read_inputs(sources, with_bands=True).bands.items()
     corner = region[1].start, region[0].start
-    shapes, fields = describe_superpixels(regions, bands, read_place(image), corner=corner, image=image)
+    place, spacing = read_place(image), sources.reader.pixel_spacing
+    shapes, fields = describe_superpixels(regions, bands, place, corner=corner, image=image, spacing=spacing)
     is_own = (numbers >= tile.first) & (numbers < tile.first + tile.n_spixels)
     fields["label"] = numbers
     return Polygons(shapes[is_own], {name: values[is_own] for name, values in fields.items()})

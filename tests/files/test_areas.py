@@ -125,3 +125,6 @@ def test_the_polygons_of_superpixels_have_the_calibrated_area(tmp_path, monkeypa
     segment.main(["a.tif", "--nspix=6", "--save_outlines=a.gpkg"])
     *_, (areas,) = pyogrio.raw.read("a.gpkg", columns=["area_um2"])
     assert areas.sum() == pytest.approx(625)
+    segment.main(["a.tif", "--nspix=6", "--save_outlines=b.gpkg", "--pixel_spacing=30cm"])
+    *_, (areas,) = pyogrio.raw.read("b.gpkg", columns=["area_m2"])
+    assert areas.sum() == pytest.approx(450)
