@@ -143,6 +143,7 @@ class Plan(NamedTuple):
 
     # The boundary detector
     with_contours: bool  # True if the boundary map is used
+    detector_factor: int  # downsamples its input further, unless a fusion network takes its features
     n_detector_stages: int | None  # see `ContourNetwork.detect`; a fusion network needs all of them
 
     # Region merging and upsampling
@@ -239,6 +240,8 @@ class Planner:
             n_guided_fine=n_guided_fine,
             min_cell_area=_MIN_CELL_AREA if is_merged else 1,
             with_contours=is_merged and self.model.contours is not None and is_wide and contour_weight > 0,
+            # At full resolution, the detector would add half to the time, and gain only 0.0006 ASA.
+            detector_factor=usual_factor if options.reduce == 1 else 1,
             n_detector_stages=savings.n_detector_stages,
             merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
             contour_weight=contour_weight,

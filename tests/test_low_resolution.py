@@ -64,6 +64,20 @@ def test_extra_channels_reveal_a_camouflaged_object(name, channel):
     assert (is_chosen & DISK).sum() / (is_chosen | DISK).sum() > 0.85
 
 
+@pytest.mark.parametrize(
+    ("name", "side", "expected"), [("fast", 256, 128), ("fast", 128, 128), ("fast_flow", 256, 256)]
+)
+def test_at_full_resolution_the_detector_keeps_its_usual_input(name, side, expected):
+    segmenter, sides = Segmenter.from_checkpoint(name, reduce=1), []
+    segmenter.model.contours.stages[0].register_forward_pre_hook(lambda _, x: sides.append(x[0].shape[2]))
+    square = np.zeros((side, side, 3), np.uint8)
+    square[40:100, 40:100] = 200
+    maps = segmenter.encode(segmenter.prepare(square, flow=square[..., :2] / 100), 30)
+    assert sides == [expected]
+    assert maps.contours.shape == (side, side)
+    assert abs(maps.contours[70, :70].argmax() - 39.5) < 2
+
+
 def test_upsampling_keeps_labels_beyond_16_bits():
     picture = Picture(IMAGE[:40, :60])
     labels = np.int32(ROWS[:20, :30] // 7 * 5 + (ROWS + COLS)[:20, :30] // 11)
