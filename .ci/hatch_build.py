@@ -57,8 +57,10 @@ def collect_package(root: Path, package: Path, *, as_stubs: bool = False) -> Non
     for module, copy in copies.items():
         source = importing["prefix_imports"](module.read_text(encoding="utf-8"))
         copy.parent.mkdir(parents=True, exist_ok=True)
-        copy = copy.with_suffix(".pyi") if as_stubs else copy  # An existing stub comes later, and wins.
-        copy.write_text(source, encoding="utf-8", newline="\n")
+        if as_stubs:
+            copy = copy.with_suffix(".pyi")  # An existing stub comes later, and wins.
+            source = f"# Python does not run this copy for editors. The real file is {module}\n{source}"
+        copy.write_text(source, encoding="utf-8", errors="backslashreplace", newline="\n")
 
 
 def remove_path_file(wheel: str) -> None:

@@ -8,9 +8,10 @@ process that has the package can unpickle it. For the scripts of a clone, the sh
 The build hook runs this file on its own, so it imports only the standard library.
 """
 
+import ast
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -27,32 +28,60 @@ SCRIPTS = (
 )
 
 _ROOT = Path(__file__).resolve().parents[2]
-_SHORT = rf"(?:lib|model|demo|{'|'.join(SCRIPTS)})(?:\.\w+)*"
-_START = r"(?:^|[;:])[ \t]*(?:>>> )?"  # of a statement, also in the examples of docstrings
-_SPACE = r"(?:[ \t]|\\\r?\n)"  # within a statement
-_FROM = re.compile(rf"(?m){_START}from{_SPACE}+(?={_SHORT}{_SPACE}+import\b)")
-_IMPORT = re.compile(rf"(?m)({_START}import{_SPACE})((?:[\w.,]|{_SPACE})+)")
-_RELATIVE = r"f?['\"]\.[^,()]*,\s*(?:package\s*=\s*)?"  # a relative name, followed by its package
-_CALL = re.compile(rf"import_module\(\s*(?:{_RELATIVE})?f?['\"](?={_SHORT}['\".])")
+_SHORT_NAMES = {"lib", "model", "demo", *SCRIPTS}
+_BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")  # the fields of nodes that hold statements
 
 
-def prefix_imports(source: str) -> str:
-    """Put the name of the package in front of the short names that a module imports."""
-    source = _FROM.sub(rf"\g<0>{PACKAGE}.", source)
-    source = _CALL.sub(rf"\g<0>{PACKAGE}.", source)
-    return _IMPORT.sub(_prefix_statement, source)
+def prefix_imports(source: str, path: str = "<string>") -> str:
+    """Put the name of the package in front of the short names that a module imports.
+
+    Text is only inserted, at the positions that the parser gives, so line numbers and strings stay the same.
+    """
+    lines = source.encode().splitlines(keepends=True)  # Columns count the bytes of UTF-8.
+    tree = ast.parse(source, path)
+    nodes = ast.walk(tree) if "import_module" in source else _walk_statements(tree)
+    insertions = [each for node in nodes for each in _find_insertions(node, lines)]
+    for line, column, text in sorted(insertions, reverse=True):
+        lines[line - 1] = lines[line - 1][:column] + text.encode() + lines[line - 1][column:]
+    return b"".join(lines).decode()
 
 
-def _prefix_statement(match: re.Match[str]) -> str:
-    """Rewrite an `import` statement, whose clauses look like "lib.slic" or "model as m"."""
-    clauses, bindings = match[2].split(","), ""
-    for idx, clause in enumerate(clauses):
-        words = re.findall(r"[\w.]+", clause)
-        if words and re.fullmatch(_SHORT, words[0]):
-            clauses[idx] = clause.replace(words[0], f"{PACKAGE}.{words[0]}", 1)
-            if "as" not in words:
-                bindings += f"; from {PACKAGE} import {words[0].partition('.')[0]}"
-    return f"{match[1]}{','.join(clauses)}{bindings}"
+def _walk_statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield all statements below a node. Visiting the expressions too would take as long as parsing."""
+    for name in _BLOCKS:
+        for child in getattr(node, name, ()):
+            yield child
+            yield from _walk_statements(child)
+
+
+def _find_insertions(node: Any, lines: Sequence[bytes]) -> Iterator[tuple[int, int, str]]:
+    """Yield the line, the column and the text of each insertion that an import needs."""
+    if isinstance(node, ast.ImportFrom) and node.level == 0 and _is_short(node.module):
+        line, column = node.lineno, node.col_offset + len("from")
+        while (rest := lines[line - 1][column:].lstrip()).startswith(b"\\"):  # a continued line
+            line, column = line + 1, 0
+        yield line, len(lines[line - 1]) - len(rest), f"{PACKAGE}."
+    elif isinstance(node, ast.Import):
+        for alias in (each for each in node.names if _is_short(each.name)):
+            yield alias.lineno, alias.col_offset, f"{PACKAGE}."
+            if alias.asname is None:  # The statement no longer binds the short name.
+                binding = f"; from {PACKAGE} import {alias.name.partition('.')[0]}"
+                yield node.end_lineno or 0, node.end_col_offset or 0, binding
+    elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+        for argument in (*node.args, *(each.value for each in node.keywords)):
+            if _is_short(_leading_text(argument)):
+                yield argument.lineno, argument.col_offset, f'"{PACKAGE}." + '
+
+
+def _leading_text(node: ast.expr) -> object:
+    """Return the literal that an expression such as `"lib." + name` or `f"lib.{name}"` starts with."""
+    if isinstance(node, ast.BinOp):
+        return _leading_text(node.left)
+    return getattr(node.values[0] if isinstance(node, ast.JoinedStr) and node.values else node, "value", None)
+
+
+def _is_short(name: object) -> bool:
+    return isinstance(name, str) and name.partition(".")[0] in _SHORT_NAMES
 
 
 def import_from_clone() -> None:
@@ -87,7 +116,7 @@ class _PrefixingLoader(SourceFileLoader):
     """Compile a file with prefixed imports, and cache its bytecode apart from that of the unchanged file."""
 
     def source_to_code(self, data: bytes, path: str) -> CodeType:  # type: ignore[override]
-        return compile(prefix_imports(decode_source(data)), path, "exec", dont_inherit=True)
+        return compile(prefix_imports(decode_source(data), path), path, "exec", dont_inherit=True)
 
     def get_data(self, path: str) -> bytes:
         return super().get_data(_rename_bytecode(path))
@@ -111,7 +140,7 @@ class _AliasFinder(MetaPathFinder, Loader):
 
 
 def _rename_bytecode(path: str) -> str:
-    return re.sub(r"\.pyc$", ".package.pyc", path)
+    return re.sub(r"\.pyc$", ".prefixed.pyc", path)
 
 
 def _is_our_model(spec: ModuleSpec | None) -> bool:
