@@ -10,12 +10,14 @@ import shlex
 import shutil
 import signal
 import sys
+import traceback
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
 from lib.cli.types import BOOL
+from lib.networks import find_added_files
 from lib.runtime import ranks
 from lib.runtime.errors import LOST_WORKER, InputError, OtherRankError, RunError, is_out_of_memory
 from lib.runtime.importing import PACKAGE, SCRIPTS
@@ -24,6 +26,16 @@ from lib.runtime.ranks import is_first_rank, joined_ranks
 from lib.runtime.signals import Stop, stop_flag
 
 REPO_ROOT = Path(__file__).resolve().parents[2]
+
+# The packages of requirements.txt, by the names under which they are imported.
+_REQUIREMENTS = {"skimage": "scikit-image", "sklearn": "scikit-learn", "PIL": "pillow", "yaml": "pyyaml"}
+_REQUIREMENTS |= {"cv2": "opencv-python-headless"} | {
+    name: name
+    for name in (
+        *("torch", "numpy", "scipy", "tifffile", "shapely", "filelock", "h5py", "lazy_loader", "tqdm"),
+        *("dask", "distributed", "rasterio", "matplotlib", "av", "huggingface_hub"),
+    )
+}
 
 # Options that people know from other programs.
 _NAMES_ELSEWHERE = {"n_segments": "nspix", "n_superpixels": "nspix", "weights": "base_model_weights"}
@@ -248,16 +260,15 @@ def run(main: Callable[[], object]) -> NoReturn:
     except OtherRankError:
         status = 1
     except (InputError, OSError) as error:
-        status = _report(str(error) or type(error).__name__, 2)
-    except ImportError as error:
-        if (error.name or "").partition(".")[0] in ("lib", "model", "ssn_superpixels"):
+        if _is_from_edited_code(error.__cause__ or error):
+            traceback.print_exception(error.__cause__ or error)
+        status = _report("; ".join([str(error) or type(error).__name__, *getattr(error, "__notes__", ())]), 2)
+    except ModuleNotFoundError as error:
+        if error.name not in _REQUIREMENTS:
             raise
         requirements = REPO_ROOT / "requirements.txt"  # only in a checkout
-        package = (error.name or "").partition(".")[0].replace("sklearn", "scikit-learn")
-        needed = f"-r {requirements}" if requirements.exists() else package
-        missing = f"the package {error.name} is missing: pip install {needed}"
-        is_missing = isinstance(error, ModuleNotFoundError)
-        status = _report(missing if is_missing else f"a package cannot be loaded ({error})", 2)
+        needed = f"-r {requirements}" if requirements.exists() else _REQUIREMENTS[error.name]
+        status = _report(f"the package {error.name} is missing: pip install {needed}", 2)
     except RunError as error:
         status = _report(str(error), 1)
     except (MemoryError, RuntimeError) as error:
@@ -281,6 +292,19 @@ def run(main: Callable[[], object]) -> NoReturn:
     atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)  # Ctrl-C while Python ends: no traceback
     ranks.exit_status = status
     sys.exit(status)
+
+
+def _is_from_edited_code(error: BaseException) -> bool:
+    """Return True if an error that is usually reported in one line comes from code that users edit.
+
+    These are their network files, and for errors of the system also the losses, which open no files.
+    """
+    files = find_added_files()
+    if isinstance(error, OSError):
+        files += [REPO_ROOT / name for name in ("model.py", "lib/losses.py", "lib/training/tasks.py")]
+    visited = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    visited += [error.filename or ""] if isinstance(error, SyntaxError) else []
+    return not isinstance(error, InputError) and any(Path(file).resolve() in files for file in visited)
 
 
 def _format_warning(message: Warning | str, *location: object, **source: object) -> str:

@@ -62,18 +62,19 @@ def build_fusion_network(model: nn.Module, n_descriptors: int) -> nn.Module:
 
 
 def _look_up(registry: dict[str, Any], name: str, parameter: str) -> Callable[..., nn.Module]:
-    advice = "a new one needs a file in lib/networks"
+    advice, cause = "a new one needs a file in lib/networks", None
     for module in pkgutil.iter_modules([str(Path(__file__).parent)]):
         if f"{__package__}.{module.name}" not in sys.modules:
-            import_from_clone()  # A file that a user adds to an installed package has short names too.
+            import_from_clone()  # The file may have been added since this package was imported.
             try:
                 importlib.import_module(f"{__package__}.{module.name}")
             except (Exception, SystemExit) as error:  # The file of a user must not stop other models.
                 advice = f"lib/networks/{module.name}.py cannot be imported ({type(error).__name__}: {error})"
+                cause = error
                 log_once(logger, advice, "%s; correct or remove it", advice)
     if name not in registry:
         text = f"must be one of {', '.join(sorted(registry))}, got {name!r}; {advice}"
-        raise InputError(text, parameter=parameter)
+        raise InputError(text, parameter=parameter) from cause
     return registry[name]
 
 

@@ -50,8 +50,7 @@ def joined_ranks() -> Iterator[None]:
         if isinstance(error, distributed.DistError) or "gloo" in str(error):
             raise RunError(f"rank {rank()} lost the connection to another rank") from error
         raise
-    finally:
-        distributed.destroy_process_group()
+    distributed.destroy_process_group()  # After an error, this could wait for ranks that wait for this one.
 
 
 def _exit_at_once() -> None:

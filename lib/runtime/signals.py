@@ -1,8 +1,10 @@
 """Stop flag for Ctrl-C and SIGTERM, and signals in worker processes."""
 
+import atexit
 import ctypes
 import logging
 import multiprocessing
+import multiprocessing.util  # Its exit handler must be registered before ours, which then runs first.
 import os
 import signal
 import sys
@@ -11,10 +13,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
+from weakref import WeakSet
 
 logger = logging.getLogger(__name__)
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+_workers: WeakSet[multiprocessing.process.BaseProcess] = WeakSet()  # These ignore the stop signals.
 
 
 class Stop(KeyboardInterrupt):
@@ -118,11 +123,24 @@ def signals_held_back() -> Iterator[None]:
     if not hasattr(signal, "pthread_sigmask"):  # Windows
         yield
         return
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    before, others = (
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS),
+        multiprocessing.active_children(),
+    )
     try:
         yield
     finally:
+        _workers.update(set(multiprocessing.active_children()).difference(others))
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@atexit.register
+def _kill_workers() -> None:
+    """End the workers that a traceback keeps alive. Python would send them SIGTERM, and wait forever."""
+    for worker in set(multiprocessing.active_children()).intersection(_workers):
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # PyTorch would report the worker as crashed.
+        worker.kill()
+        worker.join()
 
 
 def outlive_signals(worker_idx: int = 0) -> None:
