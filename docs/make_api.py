@@ -21,7 +21,16 @@ from lib.superpixels import SuperpixelGraph
 API_PAGE = Path(__file__).with_name("api.md")
 
 # The reference starts with the calls that most users need.
-FIRST_NAMES = ("superpixels", "Segmenter", "Superpixels", "estimate_flow", "Tracker", "pool", "unpool")
+FIRST_NAMES = (
+    "superpixels",
+    "Segmenter",
+    "Superpixels",
+    "estimate_flow",
+    "Tracker",
+    "pool",
+    "unpool",
+    "SuperpixelLayer",
+)
 
 # The public names return these types, so users read them but need not import them.
 RESULT_TYPES = (LoadedModel, PipelineSettings, SoftAssignment, SuperpixelGraph, TrackedFrame)

@@ -9,6 +9,7 @@
 4. `hierarchy.py` merges, refines and upsamples them, with the operations in `postprocessing/`.
 5. `superpixels.py` holds the result, and `interactive.py` selects objects in it by clicks.
 
+`layer.py` offers the trainable part of these steps as a module for other networks.
 `build_models.py` builds each kind of model from the parts in `networks/`, and `losses.py` has the losses.
 `legacy/` serves earlier checkpoints. The other packages handle files, training, evaluation and options.
 `runtime/importing.py` makes all of them modules of `ssn_superpixels`.

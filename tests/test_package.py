@@ -198,6 +198,35 @@ def test_every_form_of_import_works_without_the_short_names(monkeypatch, source)
     assert prefix_imports(unrelated) == unrelated
 
 
+def test_strings_and_comments_stay_as_they_are():
+    source = 'text = """é: import model\nfrom lib import slic"""; import lib  # import model\n'
+    exec(prefixed := prefix_imports(source), names := {})
+    assert names["text"] == "é: import model\nfrom lib import slic"
+    assert names["lib"].__name__ == "ssn_superpixels.lib"
+    assert prefixed.endswith("  # import model\n")
+
+
+@pytest.mark.integration
+def test_a_network_of_the_user_unpickles_in_a_wheel(site, tmp_path):
+    networks = shutil.copytree(site, tmp_path / "site") / "ssn_superpixels/lib/networks"
+    (networks / "own.py").write_text("from lib.runtime.errors import RunError\nclass Own(RunError): ...")
+    program = "import pickle; print(pickle.loads(b'cssn_superpixels.lib.networks.own\\nOwn\\n.').__name__)"
+    assert run_apart(["-c", program], tmp_path, "site") == ["Own"]
+
+
+@pytest.mark.integration
+def test_an_editor_finds_the_public_names_and_their_real_files(editable, tmp_path):
+    jedi = pytest.importorskip("jedi")
+    project = jedi.Project(tmp_path, sys_path=[str(editable)], smart_sys_path=False)
+    for name in ssn_superpixels.__all__:
+        script = jedi.Script(f"from ssn_superpixels import {name}", project=project)
+        found, *_ = script.goto(follow_imports=True)
+        assert (found.name, found.type in ("class", "function")) == (name, True)
+        real = Path(found.module_path.read_text("utf-8").partition("\n")[0].partition(" is ")[2])
+        assert f" {name}" in real.read_text("utf-8")
+        assert real.is_relative_to(editable.parent / "José's clone")
+
+
 @pytest.mark.integration
 def test_a_faulty_network_file_stops_no_other_model(site, tmp_path):
     networks = shutil.copytree(site, tmp_path / "site") / "ssn_superpixels/lib/networks"

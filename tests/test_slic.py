@@ -288,7 +288,7 @@ FEATURES = torch.zeros(1, 3, 20, 31)
         (FEATURES, 12, {"n_iter": 0}, "n_iter .* 0"),
         (FEATURES, 12, {"distance": "cosine"}, "distance .*'cosine'"),
         (FEATURES, 12, {"mask": torch.ones(1, 40, 62, dtype=torch.bool)}, r"masks must .* \(20, 31\)"),
-        (FEATURES.half(), 12, {}, "float32 or float64"),
+        (FEATURES.long(), 12, {}, "must be floats"),
         (FEATURES[0], 12, {}, r"got torch.float32 of shape \(3, 20, 31\)"),
     ],
 )

@@ -22,6 +22,7 @@ LIB = Path(lib.__file__).parent
 LAYERS = ["runtime", "method", "files", "cli"]
 METHOD_PACKAGES = ("preprocessing", "networks", "encoding", "postprocessing")
 ENTRANCES = {
+    ("layer", "lib.files.weights"),
     ("segmenter", "lib.files.images"),
     ("segmenter", "lib.files.weights"),
     ("segmenter", "lib.legacy.stages"),

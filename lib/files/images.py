@@ -16,7 +16,7 @@ from lib.preprocessing.contrast import measure_contrast
 from lib.preprocessing.image import Array, own_copy, to_channels_last
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import ValueRange, check_value_range, show_image
+from lib.preprocessing.scaling import ValueRange, check_unit_range, check_value_range, show_image
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.memory import check_memory
@@ -34,8 +34,6 @@ _OTHER_TIFF_SUFFIXES = (
     *(".3fr", ".arw", ".cr2", ".dcr", ".dng", ".erf", ".fff", ".gpr", ".iiq", ".k25", ".kdc", ".mef", ".mos"),
     *(".nef", ".nrw", ".orf", ".pef", ".raw", ".rw2", ".rwl", ".sr2", ".srf", ".srw", ".msk", ".ovr"),
 )
-
-_FLOAT_TOLERANCE = 1e-5  # Filters exceed [0, 1] by rounding.
 
 
 class ImageReader(NamedTuple):
@@ -256,7 +254,11 @@ def accept_image(
     except InputError as error:
         raise InputError(f"{name} {error}") from error
     if raw.white == 1 and value_range is None:
-        _check_floats(raw, Inputs(raw, mask).valid)
+        valid = Inputs(raw, mask).valid
+        values = raw.colors if valid is None else raw.colors[valid]
+        advice = "pass it without normalization, or set `value_range` for another range"
+        if values.size and check_unit_range(values, name, advice):
+            raw = replace(raw, colors=raw.colors.clip(0, 1))
     return raw
 
 
@@ -347,12 +349,3 @@ def _split(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
         return pixels, None
     opacity = opacity_of(pixels)
     return pixels[..., :-1], opacity / max(1, opacity.max())  # Floats from 0 to 255 have such an alpha too.
-
-
-def _check_floats(image: RawImage, valid: np.ndarray | None) -> None:
-    """Reject an array of floats outside [0, 1], which is usually a normalized tensor."""
-    values = image.colors if valid is None else image.colors[valid]
-    if values.size and (values.min() < -_FLOAT_TOLERANCE or values.max() > 1 + _FLOAT_TOLERANCE):
-        advice = "pass it without normalization, or set `value_range` for another range"
-        found = f"got {values.min()} to {values.max()}"
-        raise InputError(f"{image.name} must have floats in [0, 1], {found}; {advice}")

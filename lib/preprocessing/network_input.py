@@ -64,7 +64,8 @@ def rgb_to_lab(image_rgb: Tensor) -> Tensor:
     matrix = torch.tensor(_XYZ_FROM_RGB, dtype=torch.float32, device="cpu")[..., None, None]
     matrix = to_device(matrix, linear.device)
     xyz = (matrix * linear.unsqueeze(-4)).sum(dim=-3)
-    roots = (xyz.log() / 3).exp()  # 1.5 times faster than `pow`
+    # This is 1.5 times faster than `pow`. Without the limit, the gradient of a black pixel would be NaN.
+    roots = (xyz.clamp(min=0.008856).log() / 3).exp()
     fx, fy, fz = torch.where(xyz > 0.008856, roots, 7.787 * xyz + 16 / 116).unbind(-3)
     return torch.stack([116 * fy - 16, 500 * (fx - fy), 200 * (fy - fz)], dim=-3)
 
@@ -82,7 +83,7 @@ def lab_to_rgb(image_lab: Tensor) -> Tensor:
 
 def _srgb_to_linear(values: Tensor) -> Tensor:
     """Convert gamma-encoded sRGB values to linear intensities."""
-    return torch.where(values > 0.04045, ((values + 0.055) / 1.055) ** 2.4, values / 12.92)
+    return torch.where(values > 0.04045, ((values.clamp(min=0) + 0.055) / 1.055) ** 2.4, values / 12.92)
 
 
 def pixel_positions(like: Tensor, *, top: int = 0) -> Tensor:

@@ -4,6 +4,10 @@ from collections.abc import Mapping
 from typing import Any
 
 
+class DefaultInt(int):
+    """A default that can be told from the same number as an argument."""
+
+
 def to_builtin(value: Any) -> Any:
     """Return a value with Python scalars instead of NumPy scalars, also within lists, tuples and mappings.
 

@@ -9,6 +9,7 @@ import train_base_model
 from lib import cli
 from lib.runtime.errors import OtherRankError
 from lib.runtime.ranks import data_parallel, gather, n_ranks, on_first_rank, rank, together
+from ssn_superpixels import SuperpixelLayer
 
 
 def fail():
@@ -34,7 +35,21 @@ def check_gradients_are_those_of_the_whole_batch():
     torch.testing.assert_close(model.weight.grad, expected)
 
 
+def check_layers_stay_equal():
+    layer = torch.nn.parallel.DistributedDataParallel(SuperpixelLayer.from_checkpoint().train())
+    before, optimizer = layer.module.model.state_dict(), torch.optim.SGD(layer.parameters(), lr=0.1)
+    before = {name: value.clone() for name, value in before.items()}
+    torch.manual_seed(rank())
+    for images in torch.rand(2, 2, 3, 20, 31):  # The second step fails if a weight got no gradient.
+        (layer(images, 6).assignment.reconstruct(images) - images).square().mean().backward()
+        optimizer.step()
+    ours, theirs = gather(lambda: dict(layer.module.model.named_parameters()))
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+    assert not any(value.equal(before[name]) for name, value in ours.items() if value.ndim == 4)
+
+
 def main():
+    check_layers_stay_equal()
     check_results_of_other_ranks()
     check_gradients_are_those_of_the_whole_batch()
     shared = ["--base_model_weights=base.pth", "--nspix=24", "--device=cpu"]

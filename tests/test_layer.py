@@ -1,0 +1,187 @@
+"""`SuperpixelLayer` trains inside other networks, and its result segments like any checkpoint."""
+
+import copy
+from contextlib import nullcontext
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from scipy.ndimage import gaussian_filter
+from skimage.data import chelsea
+
+from lib.build_models import build_adapted_model
+from lib.files.weights import read_checkpoint
+from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, load_model, slic, superpixels
+
+CAT = torch.tensor(chelsea()).movedim(-1, 0)[None] / 255
+IMAGES = torch.cat([CAT[..., 100:141, left : left + 62] for left in (100, 250)])
+
+
+@pytest.fixture
+def layer():
+    return SuperpixelLayer.from_checkpoint()
+
+
+def reconstruction_loss(layer, images, **inputs):
+    target = torch.linspace(0, 1, images.shape[3], device=images.device).expand_as(images)
+    return (layer(images, 12, **inputs).assignment.reconstruct(target) - target).square().mean()
+
+
+def asa(labels, truth):
+    overlaps = np.zeros((labels.max() + 1, 2))
+    np.add.at(overlaps, (labels, truth.astype(int)), 1)
+    return overlaps.max(axis=1).sum() / labels.size
+
+
+def make_faint_classes(n_images, seed):
+    """Return images whose two classes differ slightly in blue, under strong patches of brightness."""
+    rng = np.random.default_rng(seed)
+    classes, patches = gaussian_filter(rng.normal(size=(2, n_images, 48, 48)), (0, 0, 5, 5)) > 0
+    images = 0.25 + 0.5 * patches[..., None] + classes[..., None] * [0, 0, 0.04]
+    images += rng.normal(0, 0.004, images.shape)
+    return torch.tensor(images, dtype=torch.float32).movedim(-1, 1), torch.tensor(classes).long()
+
+
+@pytest.mark.slow
+def test_a_downstream_loss_improves_the_superpixels_of_the_segmenter(layer, tmp_path):
+    optimizer = torch.optim.Adam(layer.train().parameters(), lr=0.02)
+    for step in range(30):
+        images, classes = make_faint_classes(4, step)
+        targets = F.one_hot(classes, 2).movedim(-1, 1).float()
+        optimizer.zero_grad()
+        (layer(images, 16).assignment.reconstruct(targets) - targets).abs().mean().backward()
+        optimizer.step()
+    layer.save_checkpoint(tmp_path / "tuned.pth")
+
+    images, classes = make_faint_classes(8, 1000)
+    errors = []
+    for model in ("fast", tmp_path / "tuned.pth"):
+        pairs = zip(Segmenter.from_checkpoint(model).labels(images, 12).numpy(), classes.numpy(), strict=True)
+        errors.append(1 - np.mean([asa(*pair) for pair in pairs]))
+    assert errors[1] < 0.6 * errors[0], errors
+
+
+@pytest.mark.parametrize("name", ["fast", "small"])
+def test_the_layer_clusters_like_a_segmenter_without_merging(name):
+    segmenter = Segmenter.from_checkpoint(name)
+    segmenter.model.sample_step = 1
+    expected = segmenter.labels(IMAGES, 12, connected=False, value_range=(0, 1))
+    assert (
+        SuperpixelLayer.from_checkpoint(name)(IMAGES, np.int32(12)).labels == expected
+    ).float().mean() > 0.999
+
+
+@pytest.mark.parametrize("is_training", [True, False])
+@pytest.mark.parametrize("color", [(0, 0, 0), (1, 1, 1), (0.2, 0.4, 0.6)])
+def test_gradients_of_constant_images_are_finite(layer, color, is_training):
+    images = torch.tensor(color).float()[:, None, None].repeat(2, 1, 20, 31).requires_grad_()
+    extra = torch.zeros(2, 1, 20, 31, requires_grad=True)
+    reconstruction_loss(layer.train(is_training), images, extra=extra).backward()
+    assert all(each.grad.isfinite().all() for each in (images, extra, *layer.parameters()))
+
+
+@pytest.mark.parametrize("dtype", [None, torch.bfloat16])
+def test_gradients_reach_all_weights_the_channels_and_the_image(layer, device, dtype):
+    images = IMAGES.clone().to(device).requires_grad_()
+    extra = (30 * torch.rand(2, 2, 41, 62)).to(device).requires_grad_()
+    with torch.autocast("cpu", dtype) if dtype else nullcontext():
+        output = layer.to(device).train()(images, 12, extra=extra)
+        loss = reconstruction_loss(layer, images, extra=extra)
+    loss.backward()
+    assert output.pixel_features.shape == (2, 22, 41, 62)
+    assert output.assignment.affinity.dtype == torch.float32
+    assert output.labels.device == images.device
+    for each in (images, extra, *layer.parameters()):
+        assert 0 < each.grad.cpu().abs().sum() < np.inf
+
+
+def test_an_extra_channel_guides_the_clustering(layer):
+    rows, cols = np.indices((41, 62))
+    is_near = np.hypot(rows - 20, cols - 27) < 13
+    extra = 100 * torch.tensor(is_near).expand(2, 1, -1, -1)
+    plain, guided = (layer(IMAGES, 12, extra=each).labels[0].numpy() for each in (None, extra))
+    assert asa(plain, is_near) < 0.95 < 0.99 < asa(guided, is_near)
+
+
+@pytest.mark.parametrize("name", ["tuned.pth", "tuned.safetensors"])
+def test_a_copy_saves_the_source_with_its_own_weights(layer, tmp_path, name):
+    assert sum(value.numel() for value in layer.state_dict().values()) < 100_000  # no detector
+    other = SuperpixelLayer.from_checkpoint()
+    for weight in other.parameters():
+        weight.data += 1
+    copied = copy.deepcopy(layer).double()
+    copied.load_state_dict(other.state_dict())
+    copied.save_checkpoint(str(tmp_path / name))
+    saved, source = load_model(tmp_path / name), load_model("fast")
+    assert saved.settings() == source.settings()
+    assert read_checkpoint(tmp_path / name)["training_data"]
+    torch.testing.assert_close(saved.model.contours.state_dict(), source.model.contours.state_dict())
+    torch.testing.assert_close(saved.model.without_contours().state_dict(), other.model.state_dict())
+    torch.testing.assert_close(layer.model.state_dict(), source.model.without_contours().state_dict())
+
+
+@pytest.mark.integration
+def test_the_layer_compiles_to_one_graph(layer):
+    compiled = torch.compile(copy.deepcopy(layer).train(), backend="aot_eager", fullgraph=True)
+    for each in (layer.train(), compiled):
+        reconstruction_loss(each, IMAGES).backward()
+    for weight, other in zip(layer.parameters(), compiled.parameters(), strict=True):
+        torch.testing.assert_close(weight.grad, other.grad, rtol=1e-2, atol=1e-5)
+
+
+def test_models_that_the_layer_cannot_take_are_rejected_with_the_reason():
+    for loaded, reason in [
+        (load_model("fast_flow"), "a composite cannot.*frozen base"),
+        (build_adapted_model(load_model("fast")), "an adapted model cannot"),
+        (load_model("none"), "no network"),
+    ]:
+        with pytest.raises(InputError, match=reason):
+            SuperpixelLayer(loaded)
+
+
+@pytest.mark.parametrize(
+    ("images", "extra", "message"),
+    [
+        (IMAGES[0], None, "`images` must be a tensor"),
+        (IMAGES.numpy(), None, "`images` must be a tensor"),
+        (IMAGES - 0.5, None, "without normalization"),
+        (IMAGES, torch.zeros(2, 1, 20, 31), "`extra` must be"),
+    ],
+)
+def test_wrong_input_is_rejected(layer, images, extra, message):
+    with pytest.raises(InputError, match=message):
+        layer(images, 12, extra=extra)
+
+
+def test_slic_computes_in_float32_under_autocast():
+    convolution = torch.nn.Conv2d(3, 8, 3)
+    with torch.autocast("cpu", torch.bfloat16):
+        features = convolution(IMAGES)
+        assignment = slic(features, 12)
+    torch.testing.assert_close(assignment.affinity, slic(features.float(), 12).affinity, rtol=0, atol=0)
+    assignment.reconstruct(features).square().mean().backward()
+    assert convolution.weight.grad.isfinite().all()
+
+
+@pytest.mark.parametrize("image", [CAT[..., ::7, ::7] ** 2 / CAT.max() ** 2, (IMAGES[:1] > 0.4).float()])
+def test_the_overshoot_of_bicubic_resizing_is_clipped(layer, image):
+    resized, segmenter = F.interpolate(image, (70, 90), mode="bicubic"), Segmenter.from_checkpoint()
+    assert resized.min() < -0.001
+    assert segmenter.labels(resized, 12).equal(segmenter.labels(resized.clamp(0, 1), 12))
+    assert layer(resized, 12).labels.equal(layer(resized.clamp(0, 1), 12).labels)
+    for normalized in (image - image.mean(), 2 * image - 1, 255 * image):
+        with pytest.raises(InputError, match="without normalization"):
+            segmenter.labels(normalized, 12)
+
+
+def test_tensors_with_many_bands_follow_the_documented_axes():
+    cubes = torch.rand(2, 40, 9, 33)
+    expected = np.stack([superpixels(each.numpy(), 6, channel_axis=0) for each in cubes])
+    np.testing.assert_array_equal(superpixels(cubes[0], 6), expected[0])
+    np.testing.assert_array_equal(superpixels(cubes[0].movedim(0, -1), 6, channel_axis=-1), expected[0])
+    np.testing.assert_array_equal(superpixels(cubes, 6), expected)
+    for batch, axis in [(cubes, 1), (cubes.movedim(1, -1), -1), (cubes.movedim(1, -1), 3)]:
+        np.testing.assert_array_equal(superpixels(batch, 6, channel_axis=axis), expected)
+    with pytest.warns(UserWarning, match="channel_axis=-1"):
+        superpixels(torch.rand(40, 50, 8), 6)
