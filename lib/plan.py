@@ -201,25 +201,12 @@ class Planner:
 
         wanted_factor, usual_factor = self._choose_factors(area, n_in_area)
         factor = factor or (int(min(wanted_factor, max_factor)) if is_merged else 1)
-        savings = (
-            LOW_RESOLUTION
-            if min(factor, wanted_factor) > max(pipeline.downsampling, usual_factor)
-            else Savings()
-        )
+        is_reduced = min(factor, wanted_factor) > max(pipeline.downsampling, usual_factor)
+        savings = LOW_RESOLUTION if is_reduced else Savings()
         area = area.downsample(factor)
-
-        # Rounding the count up lets all requests with the same network input share one oversegmentation.
-        fine_factor = options.fine_factor or max(savings.fine_factor * fine_factor, savings.min_fine_factor)
-        n_fine = n_guided_fine = (
-            int(fine_factor * largest_with_same_input(n_in_area)) if is_merged else n_in_area
-        )
-        if is_merged and options.fine_factor is None:
-            n_guided_fine = _limit_width(n_fine, area, self.model.fine_width / pipeline.downsampling)
-            if pipeline.fine_width is not None:
-                affordable_width = round(math.sqrt(area.n_pixels / _MAX_FINE_COUNT))
-                n_fine = _limit_width(
-                    n_fine, area, max(savings.fine_width * pipeline.fine_width, affordable_width)
-                )
+        n_fine = n_guided_fine = n_in_area
+        if is_merged:
+            n_fine, n_guided_fine = self._count_fine(area, n_in_area, fine_factor, savings)
 
         # The features place narrow superpixels better than the detector does.
         is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
@@ -288,15 +275,31 @@ class Planner:
         area = Area(shape, mask)
         return area, max(round(area.n_pixels / float(size) ** 2), len(quotas.counts)), None
 
+    def _count_fine(
+        self, area: Area, n_spixels: int, fine_factor: float, savings: Savings
+    ) -> tuple[int, int]:
+        """Return the number of fine superpixels without and with extra channels."""
+        # Rounding the count up lets all requests with the same network input share one oversegmentation.
+        pipeline, n_rounded = self.model.pipeline, largest_with_same_input(n_spixels)
+        if self.options.fine_factor is not None:
+            n_fine = int(self.options.fine_factor * n_rounded)
+            return n_fine, n_fine
+        n_fine = int(max(savings.fine_factor * fine_factor, savings.min_fine_factor) * n_rounded)
+        n_guided_fine = _limit_width(n_fine, area, self.model.fine_width / pipeline.downsampling)
+        if pipeline.fine_width is None:
+            return n_fine, n_guided_fine
+        affordable_width = round(math.sqrt(area.n_pixels / _MAX_FINE_COUNT))
+        max_width = max(savings.fine_width * pipeline.fine_width, affordable_width)
+        return _limit_width(n_fine, area, max_width), n_guided_fine
+
     def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int]:
         """Return the factor that the options ask for, and the factor that the model would choose."""
         # A higher resolution for the narrow superpixels in a mask would cost more than the whole image does.
         usual = self.choose_factor(area.shape, math.sqrt(math.prod(area.shape) / n_spixels))
         if self.options.reduce is None:
             return usual, usual
-        return self.choose_factor(
-            area.shape, math.sqrt(area.n_pixels / n_spixels), self.options.reduce
-        ), usual
+        spixel_width = math.sqrt(area.n_pixels / n_spixels)
+        return self.choose_factor(area.shape, spixel_width, self.options.reduce), usual
 
     def _round_factor(self, factor: int) -> int:
         """Round down to a power of 2, which `Doubling` needs."""
