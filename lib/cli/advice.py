@@ -1,4 +1,4 @@
-"""The last line of a training run: the gain, and a command that runs the better model."""
+"""The last line of a training run: the model to use, and a command that runs it."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def log_advice(args: argparse.Namespace, training: lib.Training) -> None:
 
 def advise(args: argparse.Namespace, training: lib.Training) -> str:
     """Return the advice after a finished run. If it has a command, the command comes last."""
-    from lib.metrics import METRICS  # These imports load SciPy, unlike --help.
-    from lib.training.gain import DEFAULT_FLOW_MODEL, DEFAULT_MODEL, RGB_ALONE, START, list_doubts
+    # This import loads SciPy, unlike --help.
+    from lib.training.gain import DEFAULT_FLOW_MODEL, DEFAULT_MODEL, RGB_ALONE, START
 
     if training.is_outdated():
         return (
@@ -37,13 +37,9 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
             "another `out_dir`"
         )
     weights, with_extra = args.out_dir / "best_model.pth", training.model.n_extra_channels > 0
-    is_adapted = getattr(args, "recipe", None) == "adapt"
-    masks = (
-        "; for masks and counts, see classify_superpixels.py --help; for superpixels" if is_adapted else ""
-    )
     if not training.gains:
         command = inference_command(args, training, weights, with_extra=with_extra)
-        return f"the gain of {weights} is unknown, because the run has no validation score{masks}: {command}"
+        return f"the gain of {weights} is unknown, because the run has no validation score: {command}"
 
     # A composite has to beat the strongest of its baselines, none of which needs training.
     baseline, gain = min(training.gains.items(), key=lambda item: item[1].mean)
@@ -54,13 +50,9 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
         pretrained = {DEFAULT_MODEL: DEFAULT_BASE_WEIGHTS, DEFAULT_FLOW_MODEL: DEFAULT_COMPOSITE_WEIGHTS}
         weights = pretrained.get(baseline) or args.base_model_weights
         choice, with_extra = f"use {baseline}", with_extra and baseline != RGB_ALONE
-    verdict = f"the gain of training over {baseline} is {gain} in {METRICS[training.metric].symbol}"
-    if gain.mean > 0 and not gain.is_shown:
-        verdict += ", which is not significant"
-    _, unit = lib.groups_of(training.data.scored_set)
-    doubts = list_doubts(gain, unit, is_held_out=training.data.is_disjoint)
-    command = inference_command(args, training, weights, with_extra=with_extra)
-    return f"{'; '.join([choice, verdict, *doubts])}{masks}: {command}"
+    if getattr(args, "recipe", None) == "adapt":
+        choice += ", also in classify_superpixels.py"
+    return f"{choice}: {inference_command(args, training, weights, with_extra=with_extra)}"
 
 
 def inference_command(

@@ -32,7 +32,7 @@ from lib.cli.options import (
     option,
 )
 from lib.cli.types import AUTO_BOOL, BOOL, FLAG, PIXEL_SPACING, non_negative_float, positive_int
-from lib.runtime.defaults import ANNOTATION_SUFFIXES, NO_NETWORK, OVERLAYS
+from lib.runtime.defaults import ANNOTATION_SUFFIXES, NO_NETWORK, OVERLAYS, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT, logged
 from lib.runtime.signals import preparing_run
@@ -350,7 +350,8 @@ def segment_inputs(
     segmenter, reader = open_segmenter(args, loaded), image_reader(args)
     args.model_name = Path(weights).name.encode(errors="replace").decode()  # HDF5 needs valid UTF-8.
     inputs = "RGB and optical flow" if takes_flow else "RGB and extra channels" if channels else "RGB"
-    logger.info("model: %s, on %s", args.model_name, inputs)
+    pretrained = {path: name for name, path in SHIPPED_WEIGHTS.items()}
+    logger.info("model: %s, on %s", pretrained.get(Path(weights), weights), inputs)
     if args.compile:
         segmenter.model.compile_network()
     if args.profile:

@@ -12,7 +12,7 @@ from lib.metrics.definitions import METRICS
 
 # The baselines, as the log names them: the initial checkpoint of fine-tuning or adapting, and the base model
 # of a composite without and with the extra channels.
-START, RGB_ALONE, TRAINING_FREE = "the start", "RGB alone", "the training-free mode"
+START, RGB_ALONE, TRAINING_FREE = "the initial checkpoint", "RGB alone", "the training-free mode"
 DEFAULT_MODEL = "the default model"  # the baseline of a base model that is trained from scratch
 DEFAULT_FLOW_MODEL = "fast_flow"  # a further baseline for own videos, unless it is the initial checkpoint
 
@@ -71,25 +71,20 @@ def describe_gain(
     gain: Gain, over: str = START, unit: str = "images", *, metric: str = "asa", is_held_out: bool = True
 ) -> str:
     """Describe what training gained in a metric over a baseline, with the standard error."""
-    where = f"over {over} on {gain.n_samples} {'held-out' if is_held_out else 'validation'} {unit}"
-    symbol = METRICS[metric].symbol
-    remarks = list_doubts(gain, unit, is_held_out=is_held_out)
-    if not gain.is_better:
-        verdict = "not significant" if gain.mean > 0 else "no gain"
-        return "; ".join([f"{verdict}: {gain} in {symbol} {where}", *remarks])
-    details = f"measured in {symbol}"
-    if gain.n_samples > 1:
-        details += f", with a standard error of {gain.error:.4f}"
-    if is_held_out:
-        details += ", significant (p < 0.01)" if gain.is_shown else ", not significant"
-    return "; ".join([f"gained {gain.mean:.4f} {where}: {details}", *remarks])
+    samples = f"{gain.n_samples} {'held-out' if is_held_out else 'validation'} {unit}"
+    text = f"gain over {over}: {gain} in {METRICS[metric].symbol} on {samples}"
+    if gain.mean <= 0:
+        return f"no {text}"
+    if not gain.is_shown:
+        return f"{text}, not significant"
+    return f"{text}, significant (p < 0.01)" if is_held_out else text
 
 
 def list_doubts(gain: Gain, unit: str, *, is_held_out: bool) -> list[str]:
     """Return the reasons not to rely on a gain that was measured on images or videos, named by `unit`."""
     doubts = []
     if not is_held_out:
-        doubts.append("the validation data overlaps the training data, so this result is optimistic")
+        doubts.append("the gain is optimistic, because the validation data overlaps the training data")
     if gain.n_samples < _MIN_SAMPLES:
-        doubts.append(f"this result rests on fewer than three {unit}, which is too few to rely on")
+        doubts.append(f"fewer than three {unit} are too few to rely on")
     return doubts

@@ -84,7 +84,7 @@ class Recipe:
         low=0,
     )
     boundary_crops: int = _setting(
-        8, "train the boundary network of a resumed composite of version 1.8 or 1.9 on this many crops", low=1
+        8, "train the boundary network of a resumed composite like the model flow on this many crops", low=1
     )
     optimizer: str = _setting(
         "muon",

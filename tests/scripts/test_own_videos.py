@@ -90,7 +90,7 @@ def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     assert warnings_in(caplog) == []
 
     segment.main(advised_options(caplog))
-    assert re.search("model: .*best_model.pth, on RGB and optical flow", caplog.text)
+    assert re.search("model: .+/best_model.pth, on RGB and optical flow", caplog.text)
     assert len(list(Path("log/overlays").iterdir())) == 10
 
     for mask in Path("videos/masks").glob("*/00003.png"):  # Other frames of its videos are not new to it.
@@ -305,7 +305,7 @@ def test_parts_of_one_video_in_two_splits_are_optimistic(name, seed, first_numbe
 def test_the_only_video_gives_an_optimistic_verdict(caplog):
     write_video("bay", draw(0, range(5)), [0, 4])
     training.main([*ON_VIDEOS, *ONE_STEP])
-    assert "optimistic" in caplog.records[-1].getMessage()
+    assert "optimistic" in caplog.messages[-2]
 
 
 @pytest.mark.integration

@@ -41,7 +41,7 @@ def object_iou(labels, mask):
 def test_depth_needs_no_training(script, disk, caplog):
     script.main(["frames/0.png", "--extra", "depth/0.png", "--nspix=12", "--save_labels=labels.npy"])
     assert object_iou(np.load("labels.npy"), disk) > 0.9
-    assert f"model: {DEFAULT_BASE_WEIGHTS.name}, on RGB and extra channels" in caplog.text
+    assert "model: fast, on RGB and extra channels" in caplog.text
 
 
 def test_extra_weight_of_zero_gives_the_rgb_result(disk):
@@ -70,7 +70,7 @@ def test_flow_selects_the_flow_model_for_a_video_file(here, caplog):
     ):
         caplog.clear()
         assert segment.main(["--nspix=6", "--save_labels=labels.h5", *argv]).n_frames == 3
-        assert f"model: {weights.name}" in caplog.text
+        assert f"model: {weights.name.removesuffix('_model.pth')}, on" in caplog.text
         with h5py.File("labels.h5") as file:
             assert file.attrs["model"] == weights.name
 
@@ -150,7 +150,7 @@ def test_a_base_model_uses_flow_without_training(script, options, here, caplog):
         frame[30:66, 40 + 3 * idx : 84 + 3 * idx] = gravel()[200:236, 200:244, None]
     write_frames(here / "frames", frames)
     script.main(["--video=frames", "--nspix=12", "--save_labels=labels.h5", *options])
-    assert "model: fast_model.pth, on RGB and optical flow" in caplog.text
+    assert "model: fast, on RGB and optical flow" in caplog.text
     is_moving = np.zeros((96, 128), bool)
     is_moving[30:66, 43:87] = True
     with h5py.File("labels.h5") as file:

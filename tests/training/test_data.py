@@ -119,10 +119,12 @@ def test_the_frames_of_a_single_video_are_divided_but_not_disjoint():
 def test_the_verdict_says_what_it_rests_on(n_images, is_held_out, is_too_few, caplog):
     write_scenes("data", make_scenes("texture", n_images))
     train("--data_root data --val_nspix 6 --hold_out auto")
-    verdict, last_line = caplog.messages[-2:]
+    verdict, *caveats, advice = caplog.messages[-3 if is_too_few else -2 :]
+    assert "gain over the default model: " in verdict
+    assert advice.startswith("use ")
     assert ("held-out" in caplog.text) == ("held-out" in verdict) == is_held_out
-    assert ("optimistic" in last_line) != is_held_out
-    assert ("fewer than three images" in last_line) == is_too_few
+    assert ("optimistic" in str(caveats)) != is_held_out
+    assert caplog.text.count("fewer than three images") == str(caveats).count("fewer than") == is_too_few
     assert "give --recipe adapt" in caplog.text
 
 

@@ -204,8 +204,8 @@ def test_composite_is_compared_with_rgb_alone_and_the_training_free_mode(train, 
     training = train()
     assert np.shape(training.scores) == (1, training.gains[RGB_ALONE].n_samples) == (1, len(Rooms()))
     over_rgb, over_training_free = caplog.messages[-2:]
-    assert re.search(r"gained 0\.\d+ .*over RGB alone on 4 held-out images", over_rgb)
-    assert "over the training-free mode on 4 held-out images" in over_training_free
+    assert re.search(r"^gain over RGB alone: \+0\.\d+ ± .* on 4 held-out images", over_rgb)
+    assert "gain over the training-free mode: " in over_training_free
     assert (
         training.gains["the training-free mode"].mean < training.gains[RGB_ALONE].mean
     )  # depth is all that differs
@@ -249,10 +249,12 @@ def test_words_of_a_verdict():
     """A gain that is not significant may still be one."""
     start, uncertain = [0.81, 0.81, 0.81], [0.80, 0.95, 0.95]
     lines = [
-        describe_gain(measure_gain([start, each])) for each in ([0.90, 0.91, 0.92], uncertain, 3 * [0.8])
+        describe_gain(measure_gain([start, each]), "fast")
+        for each in ([0.90, 0.91, 0.92], uncertain, 3 * [0.8])
     ]
-    assert lines[0].startswith("gained 0.1000 over the start on 3 held-out images: measured in ASA")
-    assert lines[0].endswith("standard error of 0.0058, significant (p < 0.01)")
-    assert lines[1].startswith("not significant: +0.0900 ± 0.0500")
-    assert lines[2].startswith("no gain: -0.0100")
+    assert lines == [
+        "gain over fast: +0.1000 ± 0.0058 in ASA on 3 held-out images, significant (p < 0.01)",
+        "gain over fast: +0.0900 ± 0.0500 in ASA on 3 held-out images, not significant",
+        "no gain over fast: -0.0100 ± 0.0000 in ASA on 3 held-out images",
+    ]
     assert measure_gain([start, uncertain])._replace(needs_significance=False).is_better
