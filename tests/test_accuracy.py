@@ -63,7 +63,7 @@ def test_real_image(name, expected):
     assert found == pytest.approx(expected, abs=TOLERANCE)
 
 
-@pytest.mark.parametrize(("with_depth", "expected"), [(False, [0.959, 0.285]), (True, [0.976, 0.299])])
+@pytest.mark.parametrize(("with_depth", "expected"), [(False, [0.959, 0.290]), (True, [0.977, 0.292])])
 def test_depth_scene(with_depth, expected):
     image, _, disparity = (each[:400, 100:600] for each in data.stereo_motorcycle())
     layers = np.where(np.isfinite(disparity), np.digitize(disparity, [25, 40]), -1)

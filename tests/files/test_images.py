@@ -163,7 +163,7 @@ def test_arrays_in_memory():
     masked = np.ma.masked_equal(np.arange(12).reshape(3, 4), 5)
     assert np.argwhere(~accept_image(masked).has_data).tolist() == [[1, 1]]
     for image, error in (
-        (255 * RAMP, r"the image must have floats in \[0, 1\], got 0.0 to 255.0"),
+        (255 * RAMP, r"the image must have floats in \[0, 1\], got 0 to 255"),
         (np.zeros((4, 5, 6)), r"must be \(H, W\)"),
         ([[1]], "must be an array, a tensor or a PIL image"),
     ):

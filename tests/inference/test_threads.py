@@ -14,6 +14,7 @@ from PIL import Image
 
 import segment
 from helpers import translated_frames
+from lib.encoding.encoder import Encoder
 from lib.files.images import accept_image
 from lib.files.videos import Video
 from lib.inference.frames import FrameFiles, segment_frames
@@ -43,14 +44,14 @@ def _clip_and_three_threads(tmp_path, monkeypatch):
 
 @pytest.fixture
 def callers(monkeypatch):
-    """Record the thread of each call of `Segmenter.encode`, and the number of threads that PyTorch has."""
-    found, encode = set(), Segmenter.encode
+    """Record the thread of each call of the encoder, and the number of threads that PyTorch has."""
+    found, encode = set(), Encoder.__call__
 
     def record(*args, **kwargs):
         found.add((threading.current_thread() is threading.main_thread(), torch.get_num_threads()))
         return encode(*args, **kwargs)
 
-    monkeypatch.setattr(Segmenter, "encode", record)
+    monkeypatch.setattr(Encoder, "__call__", record)
     return found
 
 
@@ -95,7 +96,7 @@ def test_ctrl_c_abandons_the_work_in_progress(run, batchsize, monkeypatch, caplo
             time.sleep(0.01)
         finished.append(True)
 
-    monkeypatch.setattr(Segmenter, "encode", encode_for_long)
+    monkeypatch.setattr(Encoder, "__call__", encode_for_long)
     with pytest.raises(Stop), stop_flag.set_by_signals():
         run(f"--batchsize={batchsize}", "--base_model_weights=none")
     assert not finished

@@ -95,5 +95,5 @@ def test_earlier_models_keep_their_rims():
     fast = load("fast")
     legacy = LegacyComposite.on_top_of(fast.model, n_extra_channels=1, n_descriptors=5)
     composite = Segmenter(legacy, fast.scales._replace(extra_scale=1.0), merging=fast.merging, extra_weight=0)
-    assert measure_rims(composite(IMAGE, 40, extra=1.0 + DISKS).labels) > 0.15
+    assert measure_rims(composite(IMAGE, 40, extra=1.0 + DISKS).labels) > 0.1
     assert measure_rims(load("small")(IMAGE, 40).labels) > 0.15

@@ -65,7 +65,7 @@ ONE_SOURCE = "give one of --bsds_root, --data_root and --davis_root"
         (["--weights={tmp}/no.pth", "--data_root={own}"], "no checkpoint {tmp}/no.pth"),
         (["--weights=small", "--data_root={own}"], "small_model.pth is a pretrained model; .* with --out"),
         (["--weights={base}", "--data_root={own}", "--out={tmp}/o.png"], "--out {tmp}/o.png: .*in .pth"),
-        (["--weights={composite}", "--data_root={own}"], "{composite} is a composite model; give --davis"),
+        (["--weights={composite}", "--data_root={own}"], "{composite} is a composite model for optical flow"),
         (["--weights={base}", "--data_root={own}", "--davis_optflow_folder={tmp}"], "is for a composite"),
         (["--weights={base}", "--data_root={small}"], "all images have fewer than 800 pixels"),
     ],

@@ -102,7 +102,7 @@ def test_options_of_channels(scenes, composite_weights, capsys):
     train, flow = train_optflow_composite_model.main, f"--comp_model_weights={composite_weights}"
     for main, options, message in (
         (train, ["--data_root=photos"], "--data_root needs extra channels"),
-        (train, ["--extra", "depth"], "or --data_root and --extra"),
+        (train, ["--extra", "depth"], "or --data_root with --flow or --extra"),
         (
             train,
             ["--data_root=photos", "--extra_missing=0"],

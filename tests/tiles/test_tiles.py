@@ -17,6 +17,7 @@ from skimage.measure import label
 
 import segment
 from helpers import write_frames
+from lib.encoding.encoder import Encoder
 from lib.files.images import ImageReader, read_image
 from lib.files.tiff import has_windows
 from lib.inference import jobs
@@ -191,8 +192,8 @@ def test_a_geotiff_with_nodata_bands_a_mask_and_an_extra_channel(monkeypatch):
     write_geotiff("a.tif", stored, nodata=-9999, tiled=True)
     write_geotiff("mask.tif", np.uint8(rows < 260)[..., None])
     write_geotiff("height.tif", np.float32(disk)[..., None])
-    calls, encode = [], Segmenter.encode
-    monkeypatch.setattr(Segmenter, "encode", lambda *given, **more: calls.append(1) or encode(*given, **more))
+    calls, encode = [], Encoder.__call__
+    monkeypatch.setattr(Encoder, "__call__", lambda *given: calls.append(1) or encode(*given))
     inputs = "--bands 4 3 2 --mask mask.tif --extra height.tif"
     run(*f"{inputs} --out o.tif --save_labels l.tif --save_outlines p.gpkg".split(), model="fast")
     assert len(calls) == 4  # The two tiles without data are skipped.

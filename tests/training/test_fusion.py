@@ -40,9 +40,10 @@ def test_training_and_inference_give_the_network_the_same_input(kind, base):
     crops = FusionCrops([scene], Recipe(), model=model, scales=scales)
     inputs, labels = crops.compute_inputs(scene, regions.reduced_by, 50, np.random.default_rng(0))
     assert regions.reduced_by == model.pipeline.downsampling
-    assert labels.shape == seen[0].shape[2:]
+    assert labels.shape == inputs[0].shape[1:]
     for of_training, of_inference in zip(inputs, seen, strict=True):
-        np.testing.assert_allclose(of_training, of_inference[0], rtol=2e-3, atol=2e-3)
+        height, width = of_training.shape[1:]  # Inference pads the maps, whereas training crops them.
+        np.testing.assert_allclose(of_training, of_inference[0, :, :height, :width], rtol=2e-3, atol=2e-3)
 
 
 @pytest.mark.parametrize("kind", ["flow", "depth"])
