@@ -290,7 +290,7 @@ def test_a_checkout_needs_what_the_package_needs():
 
 def test_one_version_everywhere():
     cited = re.search(r"^version: (.*)$", (REPO_ROOT / "CITATION.cff").read_text(), re.MULTILINE)[1]
-    newest = re.search(r"^## (\S+)", (REPO_ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
+    newest = re.search(r"^## (\d\S+)", (REPO_ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
     assert cited == newest == ssn_superpixels.__version__
 
 

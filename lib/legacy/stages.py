@@ -48,7 +48,7 @@ def select_stages(model: SuperpixelModel) -> Stages:
     initial = model.initial_pipeline or model.pipeline
     for name in EARLIER_SETTINGS:
         if name not in stages.earlier_settings and getattr(model.pipeline, name) != getattr(initial, name):
-            text = f"`pipeline.{name}` has no effect on this model; see `PipelineSettings` in docs/api.md"
+            text = f"`pipeline.{name}` has no effect on this model; see trained_models/older_checkpoints.md"
             warnings.warn(text, stacklevel=1)
     return stages
 
