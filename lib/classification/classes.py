@@ -10,17 +10,17 @@ import numpy as np
 from skimage.measure import label as find_components
 from skimage.util import map_array
 
-from lib.classification.label_values import (
+from lib.datasets.annotation_files import lay_on_top
+from lib.datasets.class_fields import Key
+from lib.datasets.folder import FolderDataset
+from lib.datasets.labels import split_annotations
+from lib.datasets.meaning import (
     BACKGROUND,
     Legend,
     describe_segments,
     interpret_values,
     unify_palettes,
 )
-from lib.datasets.annotation_files import lay_on_top
-from lib.datasets.class_names import Key
-from lib.datasets.folder import FolderDataset
-from lib.datasets.labels import split_annotations
 from lib.datasets.vector_files import VectorFile
 from lib.files.images import read_image_shape
 from lib.postprocessing.connectivity import label_of_regions

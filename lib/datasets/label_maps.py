@@ -11,7 +11,7 @@ from scipy import ndimage
 from scipy.ndimage import distance_transform_edt, gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
 
-from lib.datasets.class_names import NO_FIELD, Objects, color_key, read_color_names
+from lib.datasets.class_fields import NO_FIELD, Objects, color_key, read_color_names
 from lib.files.images import check_header, lay_over, read_stored
 from lib.files.reading import StoredImage, named_errors
 from lib.files.tiff import NODATA_TAG

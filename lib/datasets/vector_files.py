@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import shapely
 
-from lib.datasets.class_names import NO_FIELD, OBJECT, Key, Objects, choose_classes, to_key
+from lib.datasets.class_fields import NO_FIELD, OBJECT, Key, Objects, choose_classes, to_key
 from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, import_rasterio, read_georeference
 from lib.files.images import read_place
 from lib.files.reading import named_errors

@@ -11,7 +11,7 @@ import numpy as np
 from scipy import ndimage
 from skimage.measure import label as find_components
 
-from lib.datasets.class_names import OBJECT, Key
+from lib.datasets.class_fields import OBJECT, Key
 from lib.files.places import PARTS
 
 logger = logging.getLogger(__name__)
