@@ -1,11 +1,12 @@
 """List the data in folders, without what systems and editors leave there."""
 
-import codecs
 import logging
 import os
 from collections.abc import Collection, Sequence
 from operator import attrgetter
 from pathlib import Path
+
+from lib.files.text import decode
 
 # Besides names that start with a dot, such as `._x` and `.ipynb_checkpoints`; in lower case.
 _SYSTEM_NAMES = {
@@ -59,10 +60,11 @@ def list_below(folder: Path) -> list[Path]:
 
 
 def read_lines(path: Path) -> list[str]:
-    """Read lines of a text that are not blank: in UTF-16, as of PowerShell, or encoded as names of files."""
+    """Read the lines of a text that are not blank. Unless it is Unicode, it is encoded as file names are."""
     content = path.read_bytes()
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16") if is_wide else content.decode("utf-8-sig", errors="surrogateescape")
+    encoding, text = next(iter(decode(content).items()))
+    if not encoding.startswith("utf"):
+        text = content.decode("utf-8-sig", errors="surrogateescape")
     return [line.strip() for line in text.splitlines() if line.strip()]
 
 
