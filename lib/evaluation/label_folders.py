@@ -1,6 +1,7 @@
 """Compare models with the label maps of other software, at the same number of superpixels in each image."""
 
 import hashlib
+import logging
 import warnings
 from collections import defaultdict
 from collections.abc import Sequence
@@ -8,20 +9,32 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from scipy.ndimage import find_objects
 
 from lib.datasets.base import FileDataset, SegmentedImage, groups_of, printable_name
-from lib.datasets.label_maps import LabelMapFile
+from lib.datasets.label_maps import read_label_map
 from lib.evaluation.methods import Method, NetworkMethod, Setting
 from lib.evaluation.tables import RUN, Row, error_column, group, score_groups, standard_error, summarize
-from lib.files.listing import list_below
+from lib.files.images import lay_over
+from lib.files.listing import list_below, read_lines
 from lib.files.places import IMAGE_WORDS
 from lib.files.reading import named_errors
 from lib.files.weights import file_sha256
 from lib.metrics.definitions import ALL_METRICS
+from lib.postprocessing.connectivity import find_components
 from lib.runtime.errors import InputError, size_text
+from lib.runtime.notices import log_once
+
+logger = logging.getLogger(__name__)
 
 # If an image has several files, the first of these formats is read, because a PNG file may be an overlay.
 SUFFIXES = (".csv", ".npy", ".png")
+_CSV_ENDING = "_img"  # SpixelFCN and AINet add it to the name of the image.
+
+# Superpixels without enforced connectivity have at least this fraction of the pixels in their largest parts.
+_MIN_CONNECTED = 0.6
+_MAX_8_BIT_LABELS = 256
+_MAX_EXTENT = 6  # of a superpixel in several parts, in widths of a typical superpixel
 
 
 class LabelFolder:
@@ -29,7 +42,7 @@ class LabelFolder:
 
     A file is named like its image, and may be in a subfolder. If images share their names, as the frames of
     videos do, the subfolders must tell them apart: `<video>/00000.png`. The labels are evaluated as they are,
-    and each distinct value counts as one superpixel.
+    and each distinct value counts as one superpixel. A warning names a file that cannot hold superpixels.
 
     Attributes
     ----------
@@ -55,11 +68,15 @@ class LabelFolder:
         if file.suffix.lower() == ".csv":
             labels = _read_csv(file)
         else:
-            labels = np.ma.getdata(LabelMapFile(file).read(shape, image_file).labels)
+            labels = np.ma.getdata(lay_over(image_file, read_label_map(file, shape), file))
         if labels.shape != shape:
             text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(shape)}"
             raise InputError(f"{file} {text}")
-        return np.unique(labels, return_inverse=True)[1].reshape(shape).astype(np.int32)
+        labels = np.unique(labels, return_inverse=True)[1].reshape(shape).astype(np.int32)
+        if problem := _find_problem(labels):
+            text = "%s does not seem to hold superpixels, so the scores of %s may be wrong: %s"
+            log_once(logger, ("no superpixels", self.name), text, file, self.name, problem)
+        return labels
 
     def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
         return [self.read(image)] * len(settings)
@@ -116,6 +133,12 @@ def _find_label_files(folder: Path, dataset: FileDataset) -> dict[Path, Path]:
     for file in list_below(folder):
         if file.suffix.lower() in SUFFIXES:
             files_by_stem[file.stem].append(file)
+    stems = {image.stem for image in dataset.image_files}
+    for stem in stems:
+        if stem + _CSV_ENDING not in stems:
+            files_by_stem[stem] += [
+                each for each in files_by_stem[stem + _CSV_ENDING] if each.suffix == ".csv"
+            ]
     images_by_file: dict[Path, Path] = {}
     for image in dataset.image_files:
         required = {
@@ -136,10 +159,28 @@ def _find_label_files(folder: Path, dataset: FileDataset) -> dict[Path, Path]:
     return {image: file for file, image in images_by_file.items()}
 
 
+def _find_problem(labels: np.ndarray) -> str:
+    """Say why labels (H, W), numbered from 0 without gaps, are not superpixels, or return an empty text."""
+    _, sizes, owners = find_components(labels)
+    largest = np.zeros(labels.max() + 1)
+    np.maximum.at(largest, owners, sizes)
+    if len(largest) == _MAX_8_BIT_LABELS:
+        # The last label of a clipped map covers the rest of the image, and so do the lines of an overlay.
+        if largest[-1] > max(10 * largest[:-1].mean(), largest[:-1].max()):
+            return "its last label is very large, as in an overlay or after clipping to 8 bits"
+        n_large_parts = np.bincount(owners, sizes > np.median(largest) / 4)
+        extents = [max(side.stop - side.start for side in box) for box in find_objects(labels + 1)]
+        if np.any((n_large_parts > 1) & (extents > _MAX_EXTENT * np.sqrt(labels.size / len(largest)))):
+            return "its 256 labels recur far apart, as in an overlay or after an overflow of 8 bits"
+    if largest.sum() < _MIN_CONNECTED * labels.size:
+        return "its labels are scattered over the image, as in an overlay"
+    return ""
+
+
 def _read_csv(file: Path) -> np.ndarray:
     """Read labels in the format of the benchmark of Stutz et al.: one line per row, separated by commas."""
     with named_errors(file, "label map"), warnings.catch_warnings(action="ignore"):
-        labels = np.loadtxt(file, delimiter=",", ndmin=2, encoding="utf-8-sig")  # An empty file only warns.
+        labels = np.loadtxt(read_lines(file), delimiter=",", ndmin=2)  # An empty file only warns.
         if not np.array_equal(labels, np.round(labels)):
             raise InputError("has non-integer labels; save the label map with integers")
     return labels

@@ -123,3 +123,28 @@ def test_object_iou_has_a_standard_error_over_videos(davis_root, caplog):
     expected = abs(both["mean_iou_foreground"] - car["mean_iou_foreground"])
     assert expected > 0
     assert f"| {both['mean_iou_foreground']:7.4f} | {expected:.4f} |" in caplog.text
+
+
+ROWS, COLS = np.indices((60, 92))
+GRID = ROWS // 4 * 23 + COLS // 4  # 345 superpixels
+NOISE = np.random.default_rng(0).integers(0, 200, GRID.shape)
+
+
+@pytest.mark.parametrize(
+    ("labels", "problem"),
+    [
+        (GRID % 256, "overflow of 8 bits"),
+        (GRID.clip(max=255), "clipping to 8 bits"),
+        (np.where((ROWS % 8 == 0) | (COLS % 8 == 0), 255, NOISE), "overlay"),
+        ((ROWS % 8 == 0) | (COLS % 8 == 0), "scattered"),
+        (GRID, None),
+        (np.where(NOISE < 20, np.roll(GRID, 2, axis=0), GRID), None),  # without enforced connectivity
+        (ROWS * 16 // 60 * 16 + COLS * 16 // 92, None),
+    ],
+)
+def test_files_that_are_not_superpixels_get_a_warning(tmp_path, bsds_root, caplog, labels, problem):
+    np.savetxt(tmp_path / "100_img.csv", labels, fmt="%d", delimiter=",")  # as SpixelFCN names it
+    folder = lib.LabelFolder("theirs", tmp_path, lib.BSDSDataset(bsds_root, "train"))
+    (image,) = folder.dataset
+    assert folder.read(image).max() + 1 == len(np.unique(labels))
+    assert re.search(f"100_img.csv.*theirs.*{problem}", caplog.text) if problem else not caplog.text
