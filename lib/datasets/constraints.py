@@ -11,6 +11,7 @@ import numpy as np
 from lib.datasets.davis import is_void
 from lib.datasets.label_maps import LabelMapFile
 from lib.datasets.labels import Label, Labelled, find_labels, join_objects, read_labels
+from lib.datasets.meaning import Decision, warn_of_skipped_shapes
 from lib.datasets.vector_files import VectorFile
 from lib.files.images import is_image, lay_over, read_brightness, read_mask
 from lib.files.listing import list_visible
@@ -29,6 +30,7 @@ logger = logging.getLogger(__name__)
 def find_known(images: Collection[Path], places: Sequence[str], *, parameter: str) -> Labelled:
     """Find the labels of images in places, see `lib.files.places`; some images may have none, but not all."""
     found = find_labels(images, places, parameter=parameter)
+    warn_of_skipped_shapes(found)
     if len(found) < len(images):
         kinds = {"within": "objects", "focus": "maps", "mask": "masks"}
         text = describe_lacking(images, found, places, kinds[parameter])
@@ -100,8 +102,8 @@ def read_inside(labels: Sequence[Label], size: tuple[int, int], image: Path) -> 
     for label in labels:
         is_map = isinstance(label, LabelMapFile)
         mask = read_mask(label.file, image=image) if is_map else label.read(size, image).labels > 0
-        if isinstance(label, VectorFile) and np.ma.isMaskedArray(mask):  # QuPath's frames are the area.
-            mask = ~np.ma.getmaskarray(mask)
+        if isinstance(label, VectorFile):  # QuPath's frames are inside, but its ignored areas are not.
+            mask &= ~np.ma.getmaskarray(Decision().read(label, size, image).labels)
         if mask.shape != size:
             text = f"{label.file} is {size_text(mask.shape)}, but the image is {size_text(size)}"
             raise InputError(text, parameter="mask")
@@ -121,7 +123,7 @@ def read_focus(
     brightest = None
     for label in labels:
         is_map = isinstance(label, LabelMapFile)
-        values = _read_map(label.file, size, image) if is_map else label.read(size, image).labels > 0
+        values = _read_map(label.file, size, image) if is_map else read_labels([label], size, image)[0] > 0
         if values.shape != size:
             text = f"is {size_text(values.shape)}, but the image is {size_text(size)}"
             raise InputError(f"{label.file} {text}", parameter="focus")

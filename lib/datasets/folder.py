@@ -34,6 +34,7 @@ from lib.datasets.labels import (
     read_labels,
     unpack,
 )
+from lib.datasets.meaning import decide, warn_of_skipped_shapes
 from lib.datasets.sources import Sources, read_inputs
 from lib.datasets.vector_files import VECTOR_SUFFIXES, VectorFile
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
@@ -68,7 +69,7 @@ class FolderDataset(FileDataset):
 
     Images without ground truth are skipped. Labels from 0 to 2**31 - 1 are kept. If a label map has any other
     value, all its labels are renumbered from 0 in ascending order. Pixels with the label `ignore_label` are
-    void, and so are the nodata and transparent pixels of an image.
+    void, and so are the nodata and transparent pixels of an image; see also `lib.datasets.meaning`.
 
     `channels` holds the keyword arguments of `find_channels`, if the images have extra channels. With
     `flow_paths`, even if it is empty, each folder holds the frames of a video, and the flow files in these
@@ -110,6 +111,7 @@ class FolderDataset(FileDataset):
             is_bsds = folder.is_dir() and find_ground_truth(folder) is not None
             reason = "this is the layout of BSDS500; give the folder as `bsds_root`" if is_bsds else error
             raise InputError(f"`{parameter}` {root}: {reason}") from error
+        self.folder, self.decision = folder, decide(self.labels, folder, ignore_label=ignore_label)
         self.image_files = list(self.labels)
         self.label_files = [[label.file for label in labels] for labels in self.labels.values()]
         counts = Counter(image.stem for image in self.labels)
@@ -153,9 +155,7 @@ class FolderDataset(FileDataset):
     def read(self, image_file: Path, label_files: list[Path], extra: Any = None) -> SegmentedImage:
         inputs = read_inputs(Sources(image_file, self.reader, extra=extra))
         picture, name = inputs.to_picture(), self.names[image_file]
-        annotations = read_labels(
-            self.labels[image_file], picture.shape, image_file, ignored=self.ignore_label
-        )
+        annotations = read_labels(self.labels[image_file], picture.shape, image_file, self.decision)
         values = inputs.flow.channels if isinstance(inputs.flow, FrameFlow) else inputs.extra
         image = SegmentedImage(name, picture.array, annotations, is_scaled=True)
         if values is not None:
@@ -228,6 +228,7 @@ def _find_labeled_images(
             )
     if not images:
         raise InputError("no readable image (files named <name>.<number>.png are label maps)")
+    warn_of_skipped_shapes(found)
     found = {image: found[image] for image in images if _has_objects(found.get(image, ()), image)}
     if are_frames:
         found = _without_placeholders(images, found)

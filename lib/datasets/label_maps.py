@@ -1,6 +1,8 @@
 """Read label maps from image files and .npy files."""
 
 import logging
+import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +13,7 @@ from scipy import ndimage
 from scipy.ndimage import distance_transform_edt, gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
 
-from lib.datasets.class_fields import NO_FIELD, Objects, color_key, read_color_names
+from lib.datasets.stored_labels import Key, StoredLabels
 from lib.files.images import check_header, lay_over, read_stored
 from lib.files.reading import StoredImage, named_errors
 from lib.files.tiff import NODATA_TAG
@@ -21,6 +23,10 @@ from lib.runtime.notices import log_once
 logger = logging.getLogger(__name__)
 
 LOSSY_SUFFIXES = (".jpg", ".jpeg")
+VOC_VOID = 255
+_VOC_FOLDER = re.compile(r"Segmentation(Class|Object)")
+_PHOTOMETRIC_TAG = 262  # of TIFF; its value 0 means that 0 is white
+_MIN_ISLANDS = 4  # of background within one object, in a mask that may be inverted
 
 _NPY_HEADER_BYTES = 64  # A .npy file states its data type within this many bytes.
 
@@ -42,13 +48,26 @@ class LabelMapFile:
 
     kind = "label map"
 
-    def read(self, size: tuple[int, int], image: Path | None, class_field: str | None = NO_FIELD) -> Objects:
-        """Read the labels. Unless `class_field` is `NO_FIELD`, also find their colors and classes."""
-        labels = read_label_map(self.file, size)
-        objects = Objects(labels, {}) if class_field == NO_FIELD else _describe_labels(self.file, labels)
-        return (
-            objects if image is None else objects._replace(labels=lay_over(image, objects.labels, self.file))
-        )
+    @property
+    def class_file(self) -> Path:
+        """The class map that PASCAL VOC keeps for a map of objects, or else the file itself."""
+        parts = ("SegmentationClass" if part == "SegmentationObject" else part for part in self.file.parts)
+        return path if (path := Path(*parts)).is_file() else self.file
+
+    def read(self, size: tuple[int, int], image: Path | None) -> StoredLabels:
+        """Read the labels, with those of the `class_file`."""
+        labels, class_map = read_label_map(self.file, size), None
+        labels = labels if image is None else lay_over(image, labels, self.file)
+        if self.class_file != self.file:
+            class_map = LabelMapFile(self.class_file).read(size, image)
+            if class_map.labels.shape != labels.shape:
+                raise InputError(f"{self.class_file} has another size than {self.file}")
+        is_voc = any(map(_VOC_FOLDER.match, self.file.absolute().parent.parts))
+        if not is_voc and (labels == VOC_VOID).any():
+            with suppress(UnidentifiedImageError), Image.open(self.file) as opened:
+                colors = opened.convert("RGB").getcolors() if opened.mode in ("P", "RGB", "RGBA") else None
+                is_voc = any(color == tuple(voc_colors()[VOC_VOID]) for _, color in colors or ())
+        return StoredLabels(labels, is_voc=is_voc, class_map=class_map)
 
 
 def read_label_map(file: Path, size: tuple[int, int] | None = None) -> np.ndarray:
@@ -74,7 +93,10 @@ def read_label_map(file: Path, size: tuple[int, int] | None = None) -> np.ndarra
         with suppress(UnidentifiedImageError), Image.open(file) as image:
             if image.mode in ("1", "P"):
                 labels = np.asarray(image).astype(np.int32)
-                nodata = getattr(image, "tag_v2", {}).get(NODATA_TAG)
+                tags = getattr(image, "tag_v2", {})
+                if tags.get(_PHOTOMETRIC_TAG) == 0:  # Pillow has inverted the stored bits.
+                    labels = 1 - labels
+                nodata = tags.get(NODATA_TAG)
                 if nodata is not None:
                     return np.ma.masked_equal(labels, int(float(nodata)))
                 if image.mode != "P" or not _is_gray_palette(image):
@@ -94,38 +116,31 @@ def cast_labels(labels: np.ndarray, dtype: type, file: Path) -> np.ndarray:
     return converted
 
 
-def _describe_labels(file: Path, labels: np.ndarray) -> Objects:
-    """Add the colors of a label map, and the classes that an export of CVAT or PASCAL VOC has next to it."""
-    class_file = Path(*("SegmentationClass" if part == "SegmentationObject" else part for part in file.parts))
-    if class_file != file and class_file.is_file():
-        of_classes = _describe_labels(class_file, read_label_map(class_file))
-        if of_classes.labels.shape != labels.shape:
-            raise InputError(f"{class_file} has another size than {file}")
-        names = of_classes.classes or ({} if of_classes.has_values else of_classes.colors)
-        names = {value: 0 if name == "background" else name for value, name in names.items()}
-        values = _find_medians(of_classes.labels[..., None], labels)
-        return Objects(labels, {number: names.get(value, value) for number, (value,) in values.items()})
-    if file.suffix.lower() == ".npy":
-        return Objects(labels, {}, are_instances=False)
-    stored = read_stored(file)
-    if stored.is_lossy or stored.pixels.shape[2] < 3:
-        return Objects(labels, {}, are_instances=False)
-    pixels = np.ma.filled(stored.pixels, 0)
-    medians = _find_medians(pixels[..., :3] * (pixels[..., 3:] > 0).all(axis=2, keepdims=True), labels)
+def read_colors(file: Path) -> tuple[dict[int, Key], bool]:
+    """Return the color of each label in a label map with colors, and whether the labels are stored too."""
+    stored = None if file.suffix.lower() == ".npy" else read_stored(file)
+    if stored is None or stored.is_lossy or stored.pixels.shape[2] < 3:
+        return {}, True
+    labels, pixels = read_label_map(file), np.ma.filled(stored.pixels, 0)
+    medians = find_medians(pixels[..., :3] * (pixels[..., 3:] > 0).all(axis=2, keepdims=True), labels)
     colors, has_palette = {number: color_key(color) for number, color in medians.items()}, False
     with suppress(UnidentifiedImageError), Image.open(file) as opened:
         has_palette = opened.mode == "P"
+    is_inverting = colors == {0: 255, max(colors, default=0): 0}
+    if is_inverting or len(set(colors.values())) < len(colors):  # The palette is only for display.
+        return {}, True
     last = len(colors) - 1
-    if last > 0 and colors.get(last) == 0 and np.mean(labels == last) > 0.5:
-        has_palette = False  # An adaptive palette puts the black background last, and has arbitrary indices.
-    if len(set(colors.values())) < len(colors):  # The palette is only a placeholder.
-        colors = {}
-    of_colors = {} if class_file != file else read_color_names(file)
-    classes = {number: of_colors.get(color, color) for number, color in colors.items()} if of_colors else {}
-    return Objects(labels, classes, are_instances=False, colors=colors, has_values=has_palette or not colors)
+    # An adaptive palette puts the black background last, and has arbitrary indices.
+    is_adaptive = last > 0 and colors.get(last) == 0 and np.mean(labels == last) > 0.5
+    return colors, has_palette and not is_adaptive
 
 
-def _find_medians(values: np.ndarray, labels: np.ndarray) -> dict[int, list[int]]:
+def color_key(color: Sequence[int]) -> Key:
+    """Return the value of a gray, and a text such as "#ff0000" for another color."""
+    return color[0] if len(set(color)) == 1 else "#{:02x}{:02x}{:02x}".format(*color)
+
+
+def find_medians(values: np.ndarray, labels: np.ndarray) -> dict[int, list[int]]:
     """Return the median of each channel of integers (H, W, C) under each label."""
     present = np.unique(np.ma.compressed(labels))
     medians = [ndimage.median(plane, labels, present) for plane in np.moveaxis(values, 2, 0) if present.size]
@@ -144,13 +159,28 @@ def is_pickled(file: Path) -> bool:
 def _is_gray_palette(image: Image.Image) -> bool:
     """Return True if the labels of a palette image are its gray values rather than its indices.
 
-    This is the case if all its colors are gray, and the palette was reordered. GIF encoders always reorder
-    it. In other formats, black at an index other than 0 reveals it.
+    This is the case if all its colors are gray, and an encoder has reordered the palette. GIF encoders always
+    do. In other formats, black at an index other than 0 reveals it. Such an encoder leaves no index unused,
+    unlike a lookup table, and its colors do not look inverted.
     """
-    palette = np.array(image.getpalette()).reshape(-1, 3)
-    used = palette[np.unique(np.asarray(image))]
-    is_reordered = image.format == "GIF" or (palette[0].any() and not used.any(axis=1).all())
-    return bool(is_reordered and (used == used[:, :1]).all())
+    palette, indices = np.array(image.getpalette()).reshape(-1, 3), np.asarray(image)
+    present = np.unique(indices)
+    used = palette[present]
+    if (used != used[:, :1]).any():
+        return False
+    if palette[0].any() and (present[-1] >= len(present) or looks_inverted(palette[:, 0][indices])):
+        return False
+    return bool(image.format == "GIF" or (palette[0].any() and not used.any(axis=1).all()))
+
+
+def looks_inverted(labels: np.ndarray) -> bool:
+    """Return True if the background of a mask (H, W) is many islands within a single object."""
+    labels = np.ma.filled(labels, 0)
+    border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
+    if np.mean(border != 0) <= 0.5 or np.ptp(labels[labels != 0]) > 0:
+        return False
+    sizes = np.bincount(label(labels != 0)[labels != 0])
+    return bool(sizes.max() > 0.9 * sizes.sum() and label(labels == 0).max() >= _MIN_ISLANDS)
 
 
 def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np.ndarray:

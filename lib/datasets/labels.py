@@ -19,6 +19,7 @@ import numpy as np
 
 from lib.datasets.annotation_files import DRAWN_SUFFIXES, SUPERPIXEL, DrawnImage, lay_on_top, read_annotations
 from lib.datasets.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_pickled, read_label_map
+from lib.datasets.meaning import Decision, Label, Labelled
 from lib.datasets.vector_files import VECTOR_SUFFIXES, VectorFile
 from lib.files.gdal import is_geotiff
 from lib.files.images import is_image, read_stored
@@ -36,14 +37,13 @@ from lib.files.places import (
     pair,
 )
 from lib.files.reading import named_errors
+from lib.files.text import read_text
 from lib.runtime.defaults import VOID
-from lib.runtime.errors import InputError, missing_path, size_text
+from lib.runtime.errors import InputError, missing_path
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-Label = LabelMapFile | DrawnImage | VectorFile
-Labelled = dict[Path, list[Label]]  # This maps each image to its labels.
 LABEL_PLACES = "label_places"  # The name of a parameter of `FolderDataset`.
 
 GEOJSON = ".geojson"
@@ -190,9 +190,11 @@ def _assign_labels(
     parent = os.path.commonpath([folder_of(image) for image in images])
     found: Labelled = {}
     image_of: dict[Claim, Path] = {}
+    matched: set[Claim] = set()
     # This holds the format and the location of each file, for the log.
     described: dict[Path, tuple[str, str]] = {}
     for image, image_claims in pair(images, claims).items():
+        matched.update(image_claims)
         priorities = {claim: _format_priority(claim.content, is_truth=is_truth) for claim in image_claims}
         image_claims = [claim for claim in image_claims if priorities[claim] == min(priorities.values())]
         image_claims.sort(key=lambda claim: (claim.place, len(claim.content.file.stem), claim.content.file))
@@ -218,7 +220,7 @@ def _assign_labels(
         counts = Counter(described.values())
         texts = (f"{count} {kind}{'s' * (count > 1)} {where}" for (kind, where), count in counts.items())
         logger.info("labels: %s", ", ".join(texts))
-    unmatched = list(dict.fromkeys(claim.content.file for claim in claims if claim not in image_of))
+    unmatched = list(dict.fromkeys(claim.content.file for claim in claims if claim not in matched))
     if found and unmatched and is_truth:
         text = "skipped %d label files without a matching image, such as %s; name them after their images"
         logger.warning(text, len(unmatched), unmatched[0])
@@ -252,9 +254,13 @@ def _format_priority(label: Label, *, is_truth: bool) -> int:
     Instance maps come first, followed by class maps, other files and visualizations. If superpixels were
     annotated in CVAT, the class map is the ground truth, because each superpixel is still an instance.
     """
-    folder, class_list = label.file.parent, label.file.parent.parent / "labelmap.txt"
+    exports = (
+        each for each in label.file.parents if each.name in ("SegmentationClass", "SegmentationObject")
+    )
+    folder = next(exports, label.file.parent)
+    class_list = folder.parent / "labelmap.txt"
     if is_truth and folder.name == "SegmentationClass" and class_list.is_file():
-        return 1 - 2 * (SUPERPIXEL in class_list.read_text(errors="replace"))
+        return 1 - 2 * (SUPERPIXEL in read_text(class_list))
     is_visualization = label.file.suffix.lower() in LOSSY_SUFFIXES or folder.name.lower() in IMAGE_WORDS
     return {"SegmentationObject": 0, "SegmentationClass": 1}.get(folder.name, 3 if is_visualization else 2)
 
@@ -317,9 +323,9 @@ def is_unedited_output(file: Path) -> bool:
 
 
 def read_labels(
-    labels: Sequence[Label], size: tuple[int, int], image: Path | None, *, ignored: int | None = None
+    labels: Sequence[Label], size: tuple[int, int], image: Path | None, decision: Decision | None = None
 ) -> list[np.ndarray]:
-    """Return the annotations of an image, each (H, W) int32, with `VOID` instead of the label `ignored`.
+    """Return the annotations of an image, each (H, W) int32, with the void and the frames of a `decision`.
 
     `size` is (H, W) of the image. `image` is its file, if it has one, and supplies the georeference and the
     EXIF orientation.
@@ -330,7 +336,7 @@ def read_labels(
     """
     read = []
     for parts in split_annotations(labels):
-        maps = (_read_with_void(part, size, image, ignored) for part in parts)
+        maps = (_read_with_void(part, size, image, decision or Decision()) for part in parts)
         read.append(next(maps) if len(parts) == 1 else join_objects(maps, size))
     return read
 
@@ -345,16 +351,11 @@ def split_annotations(labels: Sequence[Label]) -> list[list[Label]]:
 
 
 def _read_with_void(
-    label: Label, size: tuple[int, int], image: Path | None, ignored: int | None
+    label: Label, size: tuple[int, int], image: Path | None, decision: Decision
 ) -> np.ndarray:
-    """Read non-negative labels, (H, W) int32. Masked pixels and the label `ignored` become `VOID`."""
-    labels = label.read(size, image).labels
-    if labels.shape != size:
-        text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(size)}"
-        raise InputError(f"{label.file} {text}")
-    numbers = np.ma.getdata(labels)
-    is_void = np.ma.getmask(labels) if ignored is None else np.ma.getmaskarray(labels) | (numbers == ignored)
-    kept = np.ma.MaskedArray(numbers, is_void)
+    """Read non-negative labels, (H, W) int32, with `VOID` for void pixels."""
+    kept = np.ma.asarray(decision.read(label, size, image).labels)
+    numbers, is_void = kept.data, kept.mask
     if kept.count() and not 0 <= kept.min() <= kept.max() <= np.iinfo(np.int32).max:
         numbers = np.searchsorted(np.unique(kept.compressed()), numbers)
     return np.where(is_void, VOID, numbers).astype(np.int32)

@@ -1,23 +1,51 @@
-"""Decide what the labels mean in the label maps of a dataset that state no classes."""
+"""Decide what the ground truth of a dataset means: by options, then by its files, and last by a guess."""
 
 import logging
+import math
+import os
 import re
-from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
+from unicodedata import normalize
 
 import numpy as np
 from scipy import ndimage
 from skimage.measure import label as find_components
 
-from lib.datasets.class_fields import OBJECT, Key
-from lib.files.places import PARTS
+from lib.datasets.annotation_files import YOLO, DrawnImage
+from lib.datasets.class_fields import find_class_fields, qupath_type, to_key
+from lib.datasets.class_lists import COLOR_LISTS, INDEX_LISTS, YOLO_LISTS, ClassList, find_class_list
+from lib.datasets.frames import find_roles
+from lib.datasets.label_maps import VOC_VOID, LabelMapFile, find_medians, looks_inverted, read_colors
+from lib.datasets.stored_labels import Key, Shape, StoredLabels
+from lib.datasets.vector_files import VectorFile
+from lib.files.images import read_image_shape
+from lib.files.places import PARTS, folder_of
+from lib.runtime.errors import InputError, size_text
+from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-BACKGROUND = 0
+Label = LabelMapFile | DrawnImage | VectorFile
+Labelled = dict[Path, list[Label]]  # This maps each image to its labels.
 
+BACKGROUND = 0
+OBJECT = "object"  # the class of objects that have none
+NO_FIELD = "none"  # As `class_field`, it gives all shapes one class.
+
+_N_SAMPLED = 12  # images whose files show the void and the frames of a dataset, so that it opens quickly
+_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\d_A-Z]+|\d+")  # also in CamelCase
+_SPLIT = "|".join([*PARTS, "dev", "eval"])
+_SPLIT_WORD = re.compile(rf"(?i)(?<![a-z])({_SPLIT})(?![a-z])")
+# The name of a folder of masks that consists of these words says nothing about a class.
+_GENERIC = re.compile(
+    rf"(({_SPLIT}|obj|object|instance|mask|label|annot|annotation|gt|groundtruth|seg|segmentation|batch|part"
+    r"|set|(split|fold)\d|\d)s?)*"
+)
 _MAX_SHARED_VALUES = 4  # If most maps have the same values, and at most this many, these are classes.
 _MAX_CLASSES = 64  # A map with more values shows instances.
 _MAX_SCATTERED = 0.2  # fraction of the instances that may consist of several parts, as after an occlusion
@@ -34,8 +62,8 @@ class Legend:
     image: Path
     keys: dict[int, Key]  # the class of each label; void labels are missing
     are_instances: bool
-    colors: dict[int, Key]  # see `Objects`
-    looks: dict[int, tuple[bool, np.ndarray]]  # see `describe_segments`
+    colors: dict[int, Key]  # see `read_colors`
+    looks: dict[int, tuple[bool, np.ndarray]]  # see `_describe_segments`
 
     @property
     def foreground(self) -> set[Key]:
@@ -54,7 +82,258 @@ class Legend:
         self.are_instances = are_instances
 
 
-def describe_segments(
+@dataclass
+class Decision:
+    """The meaning of the ground truth of a dataset. By default, each file speaks for itself."""
+
+    ignore_label: int | None = None
+    has_voc_void: bool = False  # True if 255 is void even in a VOC mask without other labels
+    class_fields: dict[Path, str] = field(default_factory=dict)  # of each file that has one
+    # Only classification needs the legends of the files of each image, and the value of each class name.
+    legends: dict[Path, list[Legend]] = field(default_factory=dict)
+    values: dict[str, int] = field(default_factory=dict)
+
+    def read(self, label: Label, size: tuple[int, int], image: Path | None) -> StoredLabels:
+        """Read a file of an image (H, W), with masked void pixels and with frames as background."""
+        if isinstance(label, VectorFile):
+            roles = find_roles(label.read_layer(image), self.class_fields.get(label.file, "classification"))
+            stored = label.read(size, image, below=roles.frames)
+            void = [BACKGROUND] if roles.is_framed else []
+            # Next to samples of classes, QuPath's ignored classes are the samples of the background.
+            is_void = np.isin(
+                stored.labels, void if self.ignore_label == BACKGROUND else void + roles.ignored
+            )
+            stored.labels[np.isin(stored.labels, roles.frames)] = BACKGROUND
+        else:
+            stored = label.read(size, image)
+            is_void = self._find_stated_void(stored)
+        if stored.labels.shape != size:
+            text = (
+                f"has labels for {size_text(stored.labels.shape)} pixels, but the image has {size_text(size)}"
+            )
+            raise InputError(f"{label.file} {text}")
+        if self.ignore_label is not None:
+            is_void |= self._find_ignored(label, stored)
+        return stored._replace(labels=np.ma.MaskedArray(stored.labels, is_void)) if is_void.any() else stored
+
+    def class_of(self, file: Path, shape: Shape) -> Key:
+        """Return the class of a shape. The value 0 is reserved for the pixels outside all shapes."""
+        key = shape.name or to_key(shape.fields.get(self.class_fields.get(file, "")))
+        if str(key).endswith("*") and qupath_type(shape):
+            return "background"
+        return OBJECT if key is None else key or "class 0"
+
+    def _find_stated_void(self, stored: StoredLabels) -> np.ndarray:
+        labels, is_void = np.ma.getdata(stored.labels), np.ma.getmaskarray(stored.labels).copy()
+        if stored.is_voc:
+            is_void |= labels == -1  # as in the arrays of labelme
+            if _has_voc_labels(stored) or (self.has_voc_void and VOC_VOID - 1 not in labels):
+                is_void |= labels == VOC_VOID
+        return is_void if stored.class_map is None else is_void | self._find_stated_void(stored.class_map)
+
+    def _find_ignored(self, label: Label, stored: StoredLabels) -> np.ndarray | bool:
+        """Return the pixels whose class is `ignore_label`. The number of an object is not a class."""
+        labels = np.ma.getdata((stored.class_map or stored).labels)
+        if isinstance(label, LabelMapFile) and self.legends and stored.class_map is None:
+            return False  # `Legend.ignore` also knows the colors.
+        if isinstance(label, LabelMapFile) or self.ignore_label == BACKGROUND:
+            return labels == self.ignore_label
+        shapes = {number: stored.shapes.get(number, Shape()) for number in np.unique(labels).tolist()}
+        return np.isin(
+            labels, [n for n in shapes if self.class_of(label.file, shapes[n]) == self.ignore_label]
+        )
+
+
+def decide(
+    labels: Labelled,
+    root: Path,
+    *,
+    ignore_label: int | None = None,
+    class_field: str | None = None,
+    label_maps: str | None = None,
+    read_image: Callable[[Path], np.ndarray] | None = None,
+) -> Decision:
+    """Decide what is a class, an object, a frame or void in the dataset below `root`, and log it.
+
+    Classes are identified only if `read_image` is given, because that reads every file. Training and
+    evaluation need only the objects and the void. `class_field` is the field of vector and VIA files that
+    holds the class. `label_maps` is "classes" or "instances", or None for a guess.
+    """
+    decision, notes = Decision(ignore_label), []
+    if read_image or ignore_label:
+        notes += _choose_fields(decision, labels, class_field, is_strict=read_image is not None)
+    for image in list(labels)[:: math.ceil(len(labels) / _N_SAMPLED)]:
+        with suppress(InputError):  # The error is reported when the image is used.
+            notes += _examine(decision, labels[image][0], image)
+    if read_image:
+        find_list = cache(lambda start, lists: find_class_list(start, root, lists))
+        unstated = []
+        for image, files in labels.items():
+            image_rgb, decision.legends[image] = read_image(image), []
+            for label in files:
+                legend, is_stated = _read_legend(decision, label, image, image_rgb, find_list, notes)
+                decision.legends[image].append(legend)
+                unstated += [] if is_stated else [legend]
+        legends = [legend for of_image in decision.legends.values() for legend in of_image]
+        notes += _unify_palettes(unstated)
+        for legend in legends:
+            legend.ignore(ignore_label)
+        notes += _interpret_values(unstated, label_maps) if unstated else []
+        decision.values = _assign_values({key for legend in legends for key in legend.keys.values()})
+        notes.insert(0, f"the classes are {', '.join(decision.values)}")
+    if notes:
+        logger.info("ground truth: %s", "; ".join(dict.fromkeys(notes)))
+    return decision
+
+
+def warn_of_skipped_shapes(labels: Labelled) -> None:
+    """Count the shapes without an area by their class, in one warning."""
+    skipped: dict[Path, Sequence[Shape]] = {}
+    shapes = {}  # The polygons help to find the class field.
+    for image, label in ((image, label) for image, files in labels.items() for label in files):
+        if isinstance(label, LabelMapFile) or label.file in skipped:
+            continue
+        with suppress(InputError):  # The error is reported when the image is used.
+            if found := label.read_layer(image).skipped if isinstance(label, VectorFile) else label.skipped:
+                skipped[label.file], shapes[label.file] = found, [*found, *_list_shapes(label, image)]
+    fields, counts = find_class_fields(shapes), Counter[str]()
+    for file, found in skipped.items():
+        for shape in found:
+            keys = (to_key(shape.fields.get(name)) for name in fields.get(file, ()))
+            counts[shape.name or "/".join(str(key) for key in keys if key is not None) or "no class"] += 1
+    if counts:
+        text = (
+            "skipped %d points, lines, bounding boxes or unknown shapes, as in %s: %s; draw polygons instead"
+        )
+        classes = ", ".join(f"{name} ({count})" for name, count in sorted(counts.items()))
+        logger.warning(text, counts.total(), next(iter(skipped)), classes)
+
+
+def to_name(key: Key) -> str:
+    """Return the name of a class in the outputs."""
+    name = f"class {key}" if isinstance(key, int) else normalize("NFC", str(key).strip())
+    return "background" if key == BACKGROUND or name.strip("_").casefold() == "background" else name
+
+
+def _list_shapes(label: Label, image: Path) -> list[Shape]:
+    if isinstance(label, VectorFile):
+        return list(label.read_layer(image).shapes.values())
+    if isinstance(label, DrawnImage) and label.fields:
+        return [label.describe(key) for key, _ in label.shapes]
+    return []
+
+
+def _choose_fields(decision: Decision, labels: Labelled, chosen: str | None, *, is_strict: bool) -> list[str]:
+    """Set the class field of each file. If `is_strict`, an unclear choice raises `InputError`."""
+    files: dict[Path, list[Shape]] = defaultdict(list)
+    for image, label in ((image, label) for image, each in labels.items() for label in each):
+        if chosen != NO_FIELD and not (isinstance(label, VectorFile) and label.file in files):
+            files[label.file] += _list_shapes(label, image)
+    present = {file: dict.fromkeys(name for each in files[file] for name in each.fields) for file in files}
+    found = (
+        {file: [chosen] for file in files if chosen in present[file]} if chosen else find_class_fields(files)
+    )
+    decision.class_fields = {file: names[0] for file, names in found.items() if len(names) == 1}
+    for file in (each for each in files if is_strict and present[each] and each not in decision.class_fields):
+        advice = f"set `class_field` to one of {', '.join([*present[file], NO_FIELD])}"
+        if file in found or (chosen and not found):
+            problem = f"has no field {chosen}" if chosen else "has several fields that may hold classes"
+            raise InputError(f"{file} {problem}; {advice}")
+        text = "no field of %s seems to hold classes, so all its shapes form one class; %s"
+        log_once(logger, "no class field", text, file, advice)
+    names = " or ".join(sorted(set(decision.class_fields.values())))
+    return (
+        [f"the field {names} holds the classes (`class_field` selects another)"]
+        if names and is_strict
+        else []
+    )
+
+
+def _examine(decision: Decision, label: Label, image: Path) -> list[str]:
+    """Look for frames and void in one file, and return what the log says about them."""
+    notes = []
+    if isinstance(label, VectorFile):
+        roles = find_roles(label.read_layer(image), decision.class_fields.get(label.file, "classification"))
+        if roles.is_framed:
+            notes.append("the pixels outside QuPath's frames are void (a frame with a class is an object)")
+        if roles.ignored:
+            meaning = "background" if decision.ignore_label == BACKGROUND else "void"
+            notes.append(f"QuPath's ignored classes are {meaning}")
+    elif isinstance(label, LabelMapFile):
+        stored = label.read(read_image_shape(image), image)
+        _warn_if_inverted(decision, label, stored.labels)
+        decision.has_voc_void |= stored.is_voc and _has_voc_labels(stored)
+        if decision.has_voc_void:
+            notes.append(f"{VOC_VOID} is void, as in PASCAL VOC")
+    return notes
+
+
+def _has_voc_labels(stored: StoredLabels) -> bool:
+    """Return True if a map has small numbers, so that 255 is neither its only object nor its last one."""
+    labels = np.ma.filled(stored.labels, BACKGROUND)
+    return bool(((labels > 0) & (labels < _MAX_CLASSES)).any()) and VOC_VOID - 1 not in labels
+
+
+def _warn_if_inverted(decision: Decision, label: Label, labels: np.ndarray) -> None:
+    if decision.ignore_label not in (BACKGROUND, labels.max()) and looks_inverted(labels):
+        text = (
+            "the background of %s is many islands in one object; is the mask inverted? Store objects above 0"
+        )
+        log_once(logger, "inverted mask", text, label.file)
+
+
+def _read_legend(
+    decision: Decision,
+    label: Label,
+    image: Path,
+    image_rgb: np.ndarray,
+    find_list: Callable[[Path, Sequence[str]], ClassList | None],
+    notes: list[str],
+) -> tuple[Legend, bool]:
+    """Return the classes of the labels in a file, and whether it states them. Class lists add to `notes`."""
+    stored = decision.read(label, image_rgb.shape[:2], image)
+    present = np.unique(np.ma.compressed(stored.labels)).tolist()
+    if not isinstance(label, LabelMapFile):
+        keys = {n: decision.class_of(label.file, stored.shapes[n]) if n else BACKGROUND for n in present}
+        if label.kind == YOLO and (listing := find_list(label.file.parent, YOLO_LISTS)):
+            numbers = {n: float(str(key).removeprefix("class ")) for n, key in keys.items() if n}
+            keys |= {n: _look_up(listing, int(number), label.file, notes) for n, number in numbers.items()}
+        return Legend(label.file, image, keys, True, {}, {}), True
+    _warn_if_inverted(decision, label, stored.labels)
+    values = dict(zip(present, present, strict=True))  # in the class map
+    if stored.class_map is not None:
+        medians = find_medians(np.ma.getdata(stored.class_map.labels)[..., None], stored.labels)
+        values = {number: medians[number][0] for number in present}
+    colors, has_values = read_colors(label.class_file)
+    keys = {n: value if has_values else colors[value] for n, value in values.items()}
+    listing = find_list(label.class_file.parent, COLOR_LISTS) if colors else None
+    entries: dict[int, Key] = {n: colors[value] if listing else value for n, value in values.items()}
+    if listing is None and stored.is_voc and has_values:
+        listing = find_list(label.class_file.parent, INDEX_LISTS)
+    if listing:
+        named = (n for n, value in values.items() if value != decision.ignore_label)
+        keys = {n: _look_up(listing, entries[n], label.class_file, notes) for n in named}
+    if stored.class_map is not None:
+        keys = {n: BACKGROUND if to_name(key) == "background" else key for n, key in keys.items()}
+        return Legend(label.file, image, keys, True, {}, {}), True
+    colors = {number: colors[number] for number in present if number in colors}
+    looks = {} if listing else _describe_segments(stored.labels, present, image_rgb)
+    return Legend(label.file, image, keys, False, colors, looks), bool(listing)
+
+
+def _look_up(listing: ClassList, key: Key, file: Path, notes: list[str]) -> Key:
+    """Return the name of a number or a color in a list of classes. Black need not be listed."""
+    source, names = listing
+    if key == BACKGROUND and key not in names and source.name in COLOR_LISTS:
+        return BACKGROUND
+    if not names.get(key):
+        raise InputError(f"{source} has no single name for the class {key} of {file}; correct the list")
+    if (note := f"the names come from {source}") not in notes:
+        notes.append(note)
+    return names[key]
+
+
+def _describe_segments(
     labels: np.ndarray, present: list[int], image_rgb: np.ndarray
 ) -> dict[int, tuple[bool, np.ndarray]]:
     """Return for each label whether it has several parts, and its color relative to the exposure."""
@@ -72,38 +351,40 @@ def describe_segments(
     return described
 
 
-def unify_palettes(legends: Sequence[Legend]) -> None:
+def _unify_palettes(legends: Sequence[Legend]) -> list[str]:
     """Identify labels by their colors if their palette indices mean different things in different files."""
     pairs = {(each.keys[label], color) for each in legends for label, color in each.colors.items()}
-    n_keys, n_colors = (len({pair[idx] for pair in pairs}) for idx in (0, 1))
+    keys, colors = ({pair[idx] for pair in pairs} for idx in (0, 1))
     # Files with the same few indices, each in colors of its own, have only been recolored.
-    is_recolored = all(len(each.keys) == n_keys > 2 for each in legends)
-    if n_colors < len(pairs) or (n_keys < len(pairs) and not is_recolored):
-        logger.info("the palettes of the label maps differ, so labels are identified by their colors")
-        for legend in legends:
-            legend.keys |= legend.colors
+    is_recolored = all(len(each.keys) == len(keys) > 2 for each in legends)
+    differ = len(colors) < len(pairs) or (len(keys) < len(pairs) and not is_recolored)
+    if not differ or keys == {BACKGROUND, 255}:
+        return []
+    for legend in legends:
+        legend.keys |= legend.colors
+    return ["the palettes differ, so labels are identified by their colors"]
 
 
-def interpret_values(legends: Sequence[Legend], label_maps: str | None) -> None:
-    """Set the classes of label maps. `label_maps` is "classes" or "instances", or None for a guess."""
-    folders = [_find_class_folder(each) for each in legends]
+def _interpret_values(legends: Sequence[Legend], label_maps: str | None) -> list[str]:
+    """Set the classes of label maps that state none, and return what the log says about them."""
     has_parts = len({each.image for each in legends}) < len(legends)  # Some image has several files.
+    folders, notes = _find_class_folders(legends, has_parts=has_parts), []
     is_binary = all(len(each.foreground) <= 1 for each in legends)
     if all(folders) and len(set(folders)) > 1 and (has_parts or (is_binary and label_maps is None)):
-        logger.info("each folder of masks is a class%s", "" if has_parts else "; `label_maps` overrides this")
         for legend, folder in zip(legends, folders, strict=True):
             is_one_object = legend.file.parent.name == legend.image.stem
             legend.set_class(
                 folder, are_instances=is_one_object or not is_binary or label_maps == "instances"
             )
-        return
+        return ["each folder of masks is a class" + ("" if has_parts else " (`label_maps` overrides this)")]
     values = set().union(*(each.foreground for each in legends))
-    if is_binary and len(values) > 1 and values <= _WHITES:
+    if label_maps is None and is_binary and len(values) > 1 and values <= _WHITES:
+        notes.append("binary masks of different bit depths show one class (`label_maps` overrides this)")
         for legend in legends:
             legend.set_class(255, are_instances=False)
     if label_maps is None:
         label_maps = "instances" if has_parts or _are_instances(legends) else "classes"
-        logger.info("the label maps seem to hold %s; `label_maps` overrides this guess", label_maps)
+        notes.append(f"the label maps seem to hold {label_maps}; `label_maps` overrides this guess")
     # An image editor converts 8 to 16 bits by this factor.
     narrowed: dict[Key, Key] = {257 * value: value for value in values if isinstance(value, int)}
     for legend in legends:
@@ -111,14 +392,26 @@ def interpret_values(legends: Sequence[Legend], label_maps: str | None) -> None:
             legend.set_class(OBJECT, are_instances=True)
         elif legend.foreground <= narrowed.keys():
             legend.keys = {label: narrowed.get(key, key) for label, key in legend.keys.items()}
+    return notes
 
 
-def _find_class_folder(legend: Legend) -> str:
-    """Return the innermost folder of a label map that its image lacks, unless it is only numbered."""
-    shared = {*legend.image.absolute().parts, legend.image.stem, *PARTS}
-    name = next((part for part in reversed(legend.file.absolute().parent.parts) if part not in shared), "")
-    is_numbered = re.fullmatch(r"(?i)(obj|object|instance|mask|label|batch|part|set)?s?[\W\d_]*", name)
-    return "" if is_numbered else name
+def _find_class_folders(legends: Sequence[Legend], *, has_parts: bool) -> list[str]:
+    """Return the innermost folder of each label map that names neither a split, nor masks, nor its image."""
+    folders = []
+    for legend in legends:
+        paths = folder_of(legend.file), folder_of(legend.image)
+        own, of_image = (Path(path).relative_to(os.path.commonpath(paths)).parts for path in paths)
+        shared = set() if has_parts else set(_WORD.findall(" ".join(of_image)))
+        names = (name for name in reversed(own) if name not in (*of_image, legend.image.stem))
+        folders.append(next((name for name in names if not _is_generic(name, shared)), ""))
+    if len({split.lower() for name in folders for split in _SPLIT_WORD.findall(name)}) < 2:
+        return folders  # The word of a single split may be part of a class, as in "test_tube".
+    return [_SPLIT_WORD.sub("", name).strip("_- ") for name in folders]
+
+
+def _is_generic(folder: str, words_of_image: set[str]) -> bool:
+    words = (word for word in _WORD.findall(folder) if word not in words_of_image)
+    return _GENERIC.fullmatch("".join(words).lower()) is not None
 
 
 def _are_instances(legends: Sequence[Legend]) -> bool:
@@ -144,3 +437,15 @@ def _are_instances(legends: Sequence[Legend]) -> bool:
     within = sum(np.square(colors - colors.mean(axis=0)).sum() for colors in groups) / n_repeats
     overall = np.concatenate(groups).var(axis=0, ddof=1).sum()
     return bool(within > overall / 4 or overall < _MIN_VARIANCE)
+
+
+def _assign_values(keys: set[Key]) -> dict[str, int]:
+    """Return the value of each name in a mask, in order. Stored values are kept, and other names follow."""
+    values = {to_name(key): key for key in keys if isinstance(key, int) and 0 <= key < 2**31}
+    others = {to_name(key) for key in keys} - values.keys()
+    for name in sorted(others, key=lambda name: (len(name) if name.startswith("class ") else 0, name)):
+        values[name] = BACKGROUND if name == "background" else max(values.values(), default=0) + 1
+    counts = Counter(name.casefold() for name in values)
+    if alike := ", ".join(name for name in values if counts[name.casefold()] > 1):
+        logger.warning("the classes %s differ only in case; rename them if they are the same", alike)
+    return dict(sorted(values.items(), key=lambda item: item[1]))

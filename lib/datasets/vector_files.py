@@ -2,25 +2,39 @@
 
 import json
 import logging
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import compress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import shapely
 
-from lib.datasets.class_fields import NO_FIELD, OBJECT, Key, Objects, choose_classes, to_key
+from lib.datasets.stored_labels import Shape, StoredLabels
 from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, import_rasterio, read_georeference
 from lib.files.images import read_place
 from lib.files.reading import named_errors
-from lib.runtime.errors import InputError, need
+from lib.files.text import read_text
+from lib.runtime.errors import need
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
 VECTOR_SUFFIXES = (".geojson", ".gpkg", ".shp", ".kml", ".kmz", ".fgb")
+
+
+@dataclass(frozen=True, eq=False)
+class Layer:
+    """The polygons of a vector file, and its features that have no area."""
+
+    tree: shapely.STRtree
+    numbers: np.ndarray  # the label of each polygon
+    shapes: dict[int, Shape]  # by label, in the same order
+    skipped: list[Shape]  # the points and lines of all layers
+    other_geometries: np.ndarray  # the points and lines of this layer
 
 
 @dataclass(frozen=True)
@@ -31,31 +45,31 @@ class VectorFile:
 
     kind = "vector file"
 
-    def read(self, size: tuple[int, int], image: Path | None, class_field: str | None = NO_FIELD) -> Objects:
-        """Rasterize the polygons, with 0 outside all of them; see `_number_features` and `_find_frames`."""
+    def read_layer(self, image: Path | None) -> Layer:
+        """Read the features, in the coordinate system of an image."""
+        import_rasterio()
+        crs = (IN_QGIS if image is None else read_place(image)).crs
+        with named_errors(self.file, self.kind):
+            return _read_layer(self.file, self.file.stat().st_mtime_ns, crs)
+
+    def read(self, size: tuple[int, int], image: Path | None, below: Collection[int] = ()) -> StoredLabels:
+        """Rasterize the polygons, with 0 outside them. Smaller ones are on top, except for those `below`."""
         rasterio = import_rasterio()
         from rasterio.features import rasterize
 
         georeference = IN_QGIS if image is None else read_place(image)
         is_georeferenced = image is not None and read_georeference(image).has_place
-        labels = np.zeros(size, np.int32)
+        labels, layer = np.zeros(size, np.int32), self.read_layer(image)
         with named_errors(self.file, self.kind):
-            changed = self.file.stat().st_mtime_ns
-            tree, numbers, classes, frames = _read_polygons(self.file, changed, georeference.crs, class_field)
             for each in [georeference, PIXELS] if is_georeferenced else [PIXELS, georeference]:
                 corners = each.place(np.array([[0, 0], [0, size[0]], [size[1], 0], size[::-1]]))
-                found = tree.query(shapely.box(*corners.min(axis=0), *corners.max(axis=0)))
-                polygons = tree.geometries[found]
-                largest_first = np.lexsort([found, -shapely.area(polygons)])
-                numbered = [(polygons[idx], numbers[found[idx]]) for idx in largest_first]
-                transform = rasterio.Affine(*each.transform)
-                if numbered:
-                    rasterize(numbered, out=labels, transform=transform)
+                found = layer.tree.query(shapely.box(*corners.min(axis=0), *corners.max(axis=0)))
+                polygons, numbers = layer.tree.geometries[found], layer.numbers[found]
+                order = np.lexsort([found, -shapely.area(polygons), ~np.isin(numbers, list(below))])
+                if numbered := [(polygons[idx], numbers[idx]) for idx in order]:
+                    rasterize(numbered, out=labels, transform=rasterio.Affine(*each.transform))
                 if labels.any():
-                    if frames:
-                        is_framed = rasterize(frames, size, transform=transform, dtype=np.uint8) > 0
-                        labels = np.ma.MaskedArray(labels, ~is_framed & (labels == 0))
-                    return Objects(labels, classes)
+                    return StoredLabels(labels, layer.shapes)
         log_once(
             logger,
             self.file,
@@ -63,18 +77,11 @@ class VectorFile:
             self.file,
             image,
         )
-        return Objects(labels, classes)
-
-
-class _Layer(NamedTuple):
-    tree: shapely.STRtree  # of the polygons
-    numbers: np.ndarray  # the label of each polygon
-    classes: dict[int, Key]  # of each label
-    frames: list[shapely.Geometry]  # If there are any, the background outside them is void.
+        return StoredLabels(labels, layer.shapes)
 
 
 @lru_cache(maxsize=4)
-def _read_polygons(file: Path, _changed: int, crs: str | None, class_field: str | None) -> _Layer:
+def _read_layer(file: Path, _changed: int, crs: str | None) -> Layer:
     """Read the polygons of the first layer that has some, in a CRS.
 
     `_changed` is the modification time of the file, which invalidates the cache.
@@ -82,72 +89,59 @@ def _read_polygons(file: Path, _changed: int, crs: str | None, class_field: str 
     from rasterio.warp import transform
 
     pyogrio = need("pyogrio", f"{VectorFile.kind}s need pyogrio: {HOW_TO_INSTALL}")
-    source = _wrap_feature_list(file)
-    layers = dict(pyogrio.list_layers(source))  # Layers of the type "Unknown" may hold any shapes.
-    names = [name for kind in ("Polygon", "Unknown") for name in layers if kind in str(layers[name])]
-    if len(names) > 1:
-        text = "%s has the layers %s; using the first one with polygons; export another one to use it"
-        log_once(logger, ("layers", file), text, file, ", ".join(names))
-    for name in names:
-        meta, feature_ids, shapes, columns = pyogrio.raw.read(source, layer=name, return_fids=True)
-        if len(layers) == 1 and len(shapes) == 0:  # QuPath exports this for an image without annotations.
-            return _Layer(shapely.STRtree([]), feature_ids, {0: 0}, [])
-        polygons, file_crs = shapely.from_wkb(shapes), meta["crs"]
-        is_polygon = (shapely.get_dimensions(polygons) == 2) & ~shapely.is_empty(polygons)
-        polygons = polygons[is_polygon]
-        if polygons.size:
+    source = _to_geojson(file) if file.suffix.lower() == ".geojson" else file
+    skipped: list[Shape] = []
+    layer = Layer(shapely.STRtree([]), np.arange(0), {}, skipped, np.empty(0, object))
+    layers = [(idx, name, kind) for idx, (name, kind) in enumerate(pyogrio.list_layers(source)) if kind]
+    # Layers of the type "Unknown" may hold any shapes, so they come after those of polygons.
+    for idx, name, _ in sorted(layers, key=lambda each: "Polygon" not in each[2]):
+        meta, feature_ids, encoded, columns = pyogrio.raw.read(source, layer=idx, return_fids=True)
+        geometries, file_crs = shapely.from_wkb(encoded), meta["crs"]
+        fields = {key: values.tolist() for key, values in zip(meta["fields"], columns, strict=True)}
+        rows = range(len(geometries))
+        shapes = [Shape("", {key: _parse(values[row]) for key, values in fields.items()}) for row in rows]
+        dimensions = np.where(shapely.is_empty(geometries), -1, shapely.get_dimensions(geometries))
+        is_polygon, is_other = dimensions == 2, np.isin(dimensions, (0, 1))
+        skipped += compress(shapes, is_other)
+        if is_polygon.any() and layer.shapes:
+            text = "%s has several layers with polygons, so %s is skipped; export it to use it"
+            log_once(logger, ("layers", file, name), text, file, name)
+        elif is_polygon.any():
             # GeoJSON without a CRS should have degrees, but may have pixels, or the CRS of the image.
-            has_degrees = (np.abs(shapely.total_bounds(polygons)) <= (180, 90, 180, 90)).all()
+            has_degrees = (np.abs(shapely.total_bounds(geometries)) <= (180, 90, 180, 90)).all()
             if crs and file_crs and (has_degrees or "4326" not in file_crs):
-                points = transform(file_crs, crs, *shapely.get_coordinates(polygons).T)
-                shapely.set_coordinates(polygons, np.column_stack(points))
-            fields = {
-                key: _to_list(values[is_polygon]) for key, values in zip(meta["fields"], columns, strict=True)
-            }
+                points = transform(file_crs, crs, *shapely.get_coordinates(geometries).T)
+                shapely.set_coordinates(geometries, np.column_stack(points))
             numbers = _number_features(file, feature_ids)[is_polygon]
-            chosen = choose_classes(fields, class_field, file)
-            classes = {number: chosen.get(idx, OBJECT) for idx, number in enumerate(numbers.tolist())}
-            frames, is_object = _find_frames(file, polygons, fields)
-            return _Layer(shapely.STRtree(polygons[is_object]), numbers[is_object], {0: 0} | classes, frames)
-    raise InputError("has no polygon layer")
+            by_number = dict(zip(numbers.tolist(), compress(shapes, is_polygon), strict=True))
+            layer = Layer(
+                shapely.STRtree(geometries[is_polygon]), numbers, by_number, skipped, geometries[is_other]
+            )
+    return layer
 
 
-def _to_list(values: np.ndarray) -> list[Any]:
-    """Return the values of a field. GDAL turns nested properties into JSON text, which is parsed again."""
+def _parse(value: Any) -> Any:
+    """Return the value of a field. GDAL turns nested properties into JSON text, which is parsed again."""
     with suppress(ValueError):
-        return [
-            json.loads(each) if isinstance(each, str) and each[:1] == "{" else each
-            for each in values.tolist()
-        ]
-    return values.tolist()
+        return json.loads(value) if isinstance(value, str) and value.startswith(("{", "[")) else value
+    return value
 
 
-def _find_frames(
-    file: Path, polygons: np.ndarray, fields: dict[str, list[Any]]
-) -> tuple[list[shapely.Geometry], np.ndarray]:
-    """Return the annotations in which QuPath has detected cells, and which polygons are objects.
-
-    Such a frame is an object only if it has a class. The names of QuPath's helper classes end in an asterisk.
-    """
-    kinds = fields.get("objectType") or fields.get("object_type") or len(polygons) * [""]
-    is_cell = np.array([kind in ("cell", "detection") for kind in kinds])
-    is_object = np.ones(len(kinds), bool)
-    others, centers = np.flatnonzero(~is_cell), shapely.STRtree(shapely.centroid(polygons[is_cell]))
-    frames = others[np.unique(centers.query(polygons[others], predicate="contains")[0])]
-    for idx in frames:
-        name = to_key(fields["classification"][idx]) if "classification" in fields else None
-        is_object[idx] = name is not None and not str(name).endswith("*")
-        text = "%s has an annotation that encloses its cells; the pixels outside such annotations are void"
-        log_once(logger, "frames", text, file, level=logging.INFO)
-    return list(polygons[frames]), is_object
+def _to_geojson(file: Path) -> Path | bytes:
+    """Return a source that GDAL can read. QuPath may export a plain list, and may nest its objects."""
+    text = read_text(file).lstrip()
+    if not text.startswith("[") and '"childObjects"' not in text:
+        return file if text.encode() == file.read_bytes() else text.encode()
+    content = json.loads(text)
+    features = _flatten(content if isinstance(content, list) else content.get("features", [content]))
+    return json.dumps({"type": "FeatureCollection", "features": list(features)}).encode()
 
 
-def _wrap_feature_list(file: Path) -> Path | bytes:
-    """Return a source that GDAL can read. QuPath may export a plain list, which is not valid GeoJSON."""
-    with file.open("rb") as opened:
-        if file.suffix.lower() != ".geojson" or opened.read(1) != b"[":
-            return file
-    return b'{"type": "FeatureCollection", "name": "features", "features": ' + file.read_bytes() + b"}"
+def _flatten(features: list[Any]) -> Iterator[Any]:
+    for feature in features:
+        children = (feature.get("properties") or {}).pop("childObjects", [])
+        yield feature
+        yield from _flatten(children)
 
 
 def _number_features(file: Path, feature_ids: np.ndarray) -> np.ndarray:
@@ -155,7 +149,8 @@ def _number_features(file: Path, feature_ids: np.ndarray) -> np.ndarray:
 
     The label 0 is taken by the background, so IDs that start at 0, as in a shapefile, are increased by 1.
     """
-    if feature_ids.min() < 0 or feature_ids.max() >= np.iinfo(np.int32).max:
+    is_unique = len(np.unique(feature_ids)) == len(feature_ids)
+    if not is_unique or feature_ids.min() < 0 or feature_ids.max() >= np.iinfo(np.int32).max:
         logger.info("objects are numbered from 1 in the order of the features in %s", file)
         return np.arange(1, len(feature_ids) + 1)
     if feature_ids.min() == 0:

@@ -1,0 +1,55 @@
+"""Tell the frames and the ignored areas of QuPath from its objects."""
+
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+import shapely
+
+from lib.datasets.class_fields import qupath_type, to_key
+from lib.datasets.vector_files import Layer
+
+_MIN_INSIDE = 0.9  # fraction of an annotation that lies in its frame, and of a rectangle in its bounding box
+
+
+class Roles(NamedTuple):
+    """The labels of a vector file that are not objects."""
+
+    frames: list[int]  # They are background, unless an object covers them.
+    ignored: list[int]
+    is_framed: bool  # True if the pixels outside all polygons are not annotated
+
+
+@lru_cache(maxsize=4)
+def find_roles(layer: Layer, class_field: str) -> Roles:
+    """Find the frames: TMA cores, the class Region*, and annotations without a class around other objects.
+
+    A class that ends in an asterisk never gives objects. An annotation with another class is an object, but
+    it also limits the annotated area if cells were detected in it.
+    """
+    numbers, polygons = list(layer.shapes), layer.tree.geometries
+    kinds = np.array([qupath_type(shape) for shape in layer.shapes.values()], str)
+    names, stated = (
+        np.array([str(to_key(shape.fields.get(field)) or "") for shape in layer.shapes.values()], str)
+        for field in (class_field, "classification")
+    )
+    is_ignored = (kinds != "") & np.char.endswith(stated, "*")
+    is_frame = (kinds == "tma") | ((kinds == "annotation") & (stated == "Region*"))
+    is_detected = np.isin(kinds, ("cell", "detection", "tile"))
+    centers, marks = shapely.STRtree(shapely.centroid(polygons)), shapely.STRtree(layer.other_geometries)
+    has_detections = False
+    for idx in np.flatnonzero(~is_detected & ~is_frame) if any(kinds) else ():
+        polygon = shapely.make_valid(polygons[idx])
+        inside = centers.query(polygon, predicate="contains")
+        has_detections |= bool(is_detected[inside].any())
+        if names[idx] and not is_ignored[idx]:
+            continue
+        drawn = inside[shapely.area(polygons[inside]) < _MIN_INSIDE * polygon.area]
+        overlaps = shapely.area(shapely.intersection(shapely.make_valid(polygons[drawn]), polygon))
+        drawn = drawn[overlaps >= _MIN_INSIDE * shapely.area(polygons[drawn])]
+        n_enclosed = len(drawn) + len(marks.query(polygon, predicate="contains"))
+        # A freehand outline around a single shape without a class may be a cell around its nucleus.
+        is_rectangle = polygon.area >= _MIN_INSIDE * polygon.envelope.area
+        is_frame[idx] = is_detected[inside].any() or any(names[drawn]) or n_enclosed > (not is_rectangle)
+    frames, ignored = (np.compress(each, numbers).tolist() for each in (is_frame, is_ignored & ~is_frame))
+    return Roles(frames, ignored, has_detections or bool(frames))
