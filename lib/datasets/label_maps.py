@@ -12,6 +12,7 @@ from PIL import Image, UnidentifiedImageError
 from scipy import ndimage
 from scipy.ndimage import distance_transform_edt, gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
+from skimage.segmentation import clear_border
 
 from lib.datasets.stored_labels import Key, StoredLabels
 from lib.files.images import check_header, lay_over, read_stored
@@ -180,7 +181,9 @@ def looks_inverted(labels: np.ndarray) -> bool:
     if np.mean(border != 0) <= 0.5 or np.ptp(labels[labels != 0]) > 0:
         return False
     sizes = np.bincount(label(labels != 0)[labels != 0])
-    return bool(sizes.max() > 0.9 * sizes.sum() and label(labels == 0).max() >= _MIN_ISLANDS)
+    # Most blocks between roads reach the border of the image.
+    n_parts, n_islands = label(labels == 0).max(), label(clear_border(labels == 0)).max()
+    return bool(sizes.max() > 0.9 * sizes.sum() and n_islands >= max(_MIN_ISLANDS, n_parts / 3))
 
 
 def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np.ndarray:

@@ -199,7 +199,10 @@ def warn_of_skipped_shapes(labels: Labelled) -> None:
     fields, counts = find_class_fields(shapes), Counter[str]()
     for file, found in skipped.items():
         for shape in found:
-            keys = (to_key(shape.fields.get(name)) for name in fields.get(file, ()))
+            names = fields.get(file, [])
+            if shape.fields.keys().isdisjoint(names):  # Each layer of a file has its own fields.
+                names = find_class_fields({file: [shape]}).get(file, [])
+            keys = (to_key(shape.fields.get(name)) for name in names)
             counts[shape.name or "/".join(str(key) for key in keys if key is not None) or "no class"] += 1
     if counts:
         text = (
@@ -263,7 +266,7 @@ def _examine(decision: Decision, label: Label, image: Path) -> list[str]:
         stored = label.read(read_image_shape(image), image)
         _warn_if_inverted(decision, label, stored.labels)
         decision.has_voc_void |= stored.is_voc and _has_voc_labels(stored)
-        if decision.has_voc_void:
+        if decision.has_voc_void and VOC_VOID in (stored.class_map or stored).labels:
             notes.append(f"{VOC_VOID} is void, as in PASCAL VOC")
     return notes
 
@@ -290,10 +293,11 @@ def _read_legend(
     find_list: Callable[[Path, Sequence[str]], ClassList | None],
     notes: list[str],
 ) -> tuple[Legend, bool]:
-    """Return the classes of the labels in a file, and whether it states them. Class lists add to `notes`."""
+    """Return the classes of the labels in a file, and whether it states them, and add to `notes`."""
     stored = decision.read(label, image_rgb.shape[:2], image)
     present = np.unique(np.ma.compressed(stored.labels)).tolist()
     if not isinstance(label, LabelMapFile):
+        notes += [note for note in _examine(decision, label, image) if note not in notes]
         keys = {n: decision.class_of(label.file, stored.shapes[n]) if n else BACKGROUND for n in present}
         if label.kind == YOLO and (listing := find_list(label.file.parent, YOLO_LISTS)):
             numbers = {n: float(str(key).removeprefix("class ")) for n, key in keys.items() if n}

@@ -32,8 +32,8 @@ SUFFIXES = (".csv", ".npy", ".png")
 _CSV_ENDING = "_img"  # SpixelFCN and AINet add it to the name of the image.
 
 # Superpixels without enforced connectivity have at least this fraction of the pixels in their largest parts.
-_MIN_CONNECTED = 0.6
-_MAX_8_BIT_LABELS = 256
+_MIN_CONNECTED = 0.4
+_FULL_8_BITS = (255, 256)  # labels, counted from 1 or from 0
 _MAX_EXTENT = 6  # of a superpixel in several parts, in widths of a typical superpixel
 
 
@@ -164,14 +164,14 @@ def _find_problem(labels: np.ndarray) -> str:
     _, sizes, owners = find_components(labels)
     largest = np.zeros(labels.max() + 1)
     np.maximum.at(largest, owners, sizes)
-    if len(largest) == _MAX_8_BIT_LABELS:
+    if len(largest) in _FULL_8_BITS:
         # The last label of a clipped map covers the rest of the image, and so do the lines of an overlay.
         if largest[-1] > max(10 * largest[:-1].mean(), largest[:-1].max()):
             return "its last label is very large, as in an overlay or after clipping to 8 bits"
         n_large_parts = np.bincount(owners, sizes > np.median(largest) / 4)
         extents = [max(side.stop - side.start for side in box) for box in find_objects(labels + 1)]
         if np.any((n_large_parts > 1) & (extents > _MAX_EXTENT * np.sqrt(labels.size / len(largest)))):
-            return "its 256 labels recur far apart, as in an overlay or after an overflow of 8 bits"
+            return "its labels recur far apart, as in an overlay or after an overflow of 8 bits"
     if largest.sum() < _MIN_CONNECTED * labels.size:
         return "its labels are scattered over the image, as in an overlay"
     return ""

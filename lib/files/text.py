@@ -37,7 +37,7 @@ def read_text(path: Path) -> str:
     encoding, text = next(iter(decode(path.read_bytes()).items()))
     if not encoding.startswith("utf"):
         message = "%s is not Unicode, and is read as %s; if its names are garbled, save it as UTF-8"
-        log_once(logger, ("encoding", path), message, path, encoding)
+        log_once(logger, ("encoding", path.resolve()), message, path, encoding)
     return text
 
 

@@ -134,7 +134,7 @@ NOISE = np.random.default_rng(0).integers(0, 200, GRID.shape)
     ("labels", "problem"),
     [
         (GRID % 256, "overflow of 8 bits"),
-        (GRID.clip(max=255), "clipping to 8 bits"),
+        ((GRID + 1).clip(max=255), "clipping to 8 bits"),
         (np.where((ROWS % 8 == 0) | (COLS % 8 == 0), 255, NOISE), "overlay"),
         ((ROWS % 8 == 0) | (COLS % 8 == 0), "scattered"),
         (GRID, None),
