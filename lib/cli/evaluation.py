@@ -45,7 +45,9 @@ _FOR_IMAGES_ALONE = ("bsds_root", "data_root", "metrics", "eval_iou_ignore_backg
 class _Evaluation:
     """What is scored, and how."""
 
-    eval_on_davis = option("evaluate on DAVIS; default: True if --davis_root is given", **BOOL)
+    eval_on_davis = option(
+        "evaluate on DAVIS; default: True if --davis_root or --davis2017_root is given", **BOOL
+    )
     compare = option(
         "also evaluate these methods: slic (scikit-image), seeds and lsc (OpenCV), ssn_pix (no network), "
         "grid, a pretrained model such as base, a checkpoint, or a folder with PNG, NPY or CSV label maps "
