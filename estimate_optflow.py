@@ -66,7 +66,7 @@ class ArchiveReport(NamedTuple):
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(
         __doc__,
-        usage="(--davis_root | --frames | --video | --flow_files) PATH [options]",
+        usage="INPUT_OPTION PATH [options]",
         examples=EXAMPLES,
     )
     inputs = parser.add_argument_group("input")

@@ -73,9 +73,7 @@ class LabelFolder:
             text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(shape)}"
             raise InputError(f"{file} {text}")
         labels = np.unique(labels, return_inverse=True)[1].reshape(shape).astype(np.int32)
-        if problem := _find_problem(labels):
-            text = "%s does not seem to hold superpixels, so the scores of %s may be wrong: %s"
-            log_once(logger, ("no superpixels", self.name), text, file, self.name, problem)
+        warn_unless_superpixels(labels, file, self.name)
         return labels
 
     def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
@@ -157,6 +155,13 @@ def _find_label_files(folder: Path, dataset: FileDataset) -> dict[Path, Path]:
             names = " and ".join(dataset.name_of(each) for each in (images_by_file[best[0]], image))
             raise InputError(f"{best[0]} matches both {names}; put the label maps into such subfolders")
     return {image: file for file, image in images_by_file.items()}
+
+
+def warn_unless_superpixels(labels: np.ndarray, file: Path, method: str) -> None:
+    """Warn, once for each method, if the labels (H, W) of a file cannot be superpixels."""
+    if problem := _find_problem(np.unique(labels, return_inverse=True)[1].reshape(labels.shape)):
+        text = "%s does not seem to hold superpixels, so the scores of %s may be wrong: %s"
+        log_once(logger, ("no superpixels", method), text, file, method, problem)
 
 
 def _find_problem(labels: np.ndarray) -> str:

@@ -92,7 +92,8 @@ def prepare_data(
     # A resumed run without this flag keeps training on the images that both sets share.
     is_separated = not resume or read_checkpoint(resume).get("is_separated", False)
 
-    is_disjoint, separated, validation_images = True, {}, []
+    is_disjoint, separated = True, {}
+    validation_images: list[str] = []
     for name, dataset in validation_sets.items():
         split = separate(train_set, dataset, only_warns=not is_separated)
         train_set, separated[name] = split.train_set, _thin_out(split.val_set, max_validation_frames)

@@ -181,6 +181,16 @@ def test_own_images_that_cannot_be_used(folder, change, message):
         list(FolderDataset(folder))
 
 
+def test_scattered_labels_of_a_video_give_a_warning(tmp_path, caplog):
+    rows, cols = np.indices((40, 60))
+    noise = np.random.default_rng(0).integers(0, 20, rows.shape)
+    for video, labels in (("grid", rows // 10 * 6 + cols // 10), ("noise", noise)):
+        (tmp_path / video).mkdir()
+        Image.fromarray(np.uint8(labels)).save(tmp_path / video / "00000.png")
+        LabelVolume(tmp_path, video).read(0, rows.shape)
+        assert ("does not seem to hold superpixels" in caplog.text) == (video == "noise")
+
+
 def test_label_volumes(tmp_path):
     labels = np.arange(2 * 6 * 8).reshape(2, 6, 8)
     with h5py.File(tmp_path / "car.h5", "w") as file:
