@@ -135,6 +135,5 @@ class SuperpixelLayer(nn.Module):
             model that the layer was created from.
         """
         weights = copy.deepcopy(self.model).to("cpu", torch.float32).state_dict()
-        save_checkpoint(
-            {**self._checkpoint, "weights": {**self._checkpoint["weights"], **weights}}, Path(path)
-        )
+        weights = {**self._checkpoint["weights"], **weights}
+        save_checkpoint({**self._checkpoint, "weights": weights}, Path(path))
