@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 EXAMPLES = (
     "python %(prog)s --davis_root DAVIS2017",
-    "python %(prog)s --data_root videos --flow --comp_model_weights log/best_model.pth",
+    "python %(prog)s --data_root videos --flow --comp_model_weights flow.pth",
     "python %(prog)s --data_root data --extra depth",
 )
 MAIN_OPTIONS = (

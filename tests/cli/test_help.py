@@ -24,9 +24,10 @@ GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth"]
 
 # These options are appended to the examples of a script, so that they finish in a moment.
 _TRAINING = "--train_iter 1 --batchsize 1 --crop_size 32 --nspix 4 --nworkers 0"
+_SPLITS = "--davis_train_split train.txt --davis_val_split videos.txt"
 SHORTENED = {
     "train_base_model": _TRAINING,
-    "train_optflow_composite_model": f"{_TRAINING} --boundary_crops 1",
+    "train_optflow_composite_model": f"{_TRAINING} --boundary_crops 1 {_SPLITS}",
     "train_contours": "--train_iter 1 --nworkers 0",
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
@@ -95,6 +96,8 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     files |= {"images/a.jpg": image, "masks/a.png": truth}
     for name in "ab":
         files |= {f"data/{name}.jpg": image, f"data/{name}.png": truth, f"depth/{name}.png": depth}
+        files |= {f"videos/images/{name}/0.jpg": image, f"videos/masks/{name}/0.png": truth}
+        files[f"videos/images/{name}/1.jpg"] = Image.fromarray(np.roll(image_rgb, 1, axis=1))
     Path("optflow").mkdir()
     for split in ("train", "val"):
         video = davis.read_split(split)[0]
@@ -102,7 +105,9 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
         for frame in ("00011", "00012"):
             files[f"DAVIS2017/DAVIS/JPEGImages/480p/{video}/{frame}.jpg"] = image
             files[f"DAVIS2017/DAVIS/Annotations/480p/{video}/{frame}.png"] = truth
+    Path("train.txt").write_text(davis.read_split("train")[0])
     Path("videos.txt").write_text(video)
+    shutil.copy(cli.REPO_ROOT / "trained_models/fast_flow_model.pth", "flow.pth")
     for name, content in files.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         content.save(name)

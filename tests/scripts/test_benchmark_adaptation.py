@@ -8,6 +8,7 @@ from PIL import Image
 
 from benchmarks import benchmark_adaptation, benchmark_classification, benchmark_unet
 from demo import make_cells
+from model import ContourNetwork
 from scenes import make_scenes, write_scenes
 
 pytestmark = pytest.mark.integration
@@ -22,7 +23,8 @@ def test_methods_and_clicks(tmp_path, capsys):
     assert float(re.search(r"fast: IoU (\S+) after one click", capsys.readouterr().out)[1]) > 0.8
 
 
-def test_classification_and_its_baselines_count_the_same_cells(tmp_path, capsys):
+def test_classification_and_its_baselines_count_the_same_cells(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(benchmark_unet, "start_contour_network", ContourNetwork)  # needs no download
     for seed, split in enumerate(("train", "test")):
         (tmp_path / split).mkdir()
         image, cells = make_cells.draw_tissue(np.random.default_rng(seed))

@@ -105,7 +105,7 @@ def test_options_of_channels(scenes, composite_weights, capsys):
         (train, ["--extra", "depth"], "or --data_root with --flow or --extra"),
         (
             train,
-            ["--data_root=photos", "--extra_missing=0"],
+            ["--data_root=photos", "--flow", "--extra_missing=0"],
             "--extra_missing needs --extra or --extra_bands",
         ),
         (

@@ -99,7 +99,7 @@ def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     assert "3 of 4 images belong to the data" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("paths", [[], ["videos/flow"]], ids=["estimated", "files"])
 def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch):
     """The video starts, repeats a frame, changes its shot, and ends."""
@@ -138,6 +138,7 @@ def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch)
         assert all(any(np.array_equal(flow, each) for each in flows) for flow in trained), argv
 
 
+@pytest.mark.integration
 def test_a_run_without_a_gain_keeps_the_initial_model(caplog):
     write_videos()
     for mask in Path("videos/masks").glob("*/*.png"):  # Masks next to the frames are not frames.
@@ -166,6 +167,7 @@ def test_another_base_gets_a_new_network(base_weights):
     assert lib.have_same_weights(run.model.colour_alone(), lib.load_model(base_weights).model)
 
 
+@pytest.mark.integration
 def test_a_resumed_run_equals_an_uninterrupted_one_after_its_data_has_moved(tmp_path, caplog):
     write_videos()
     options = [*SHORT, "--train_iter=2", "--save_interval=1", "--test_interval=2"]
