@@ -123,8 +123,10 @@ def signals_held_back() -> Iterator[None]:
     if not hasattr(signal, "pthread_sigmask"):  # Windows
         yield
         return
-    others = multiprocessing.active_children()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    before, others = (
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS),
+        multiprocessing.active_children(),
+    )
     try:
         yield
     finally:

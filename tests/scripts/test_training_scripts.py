@@ -111,7 +111,6 @@ def test_a_recipe_that_has_changed_since_changes_no_run(written_bsds, run_folder
     assert (training.step, training.recipe.distill_steps, training.model.contours) == (7, 0, None)
 
 
-@pytest.mark.slow
 def test_options_of_images_are_resumed(tmp_path):
     """Small negative numbers, lists and text; version 1.1.0 stored all of them as text."""
     photos = tmp_path / "photos"
@@ -133,7 +132,6 @@ def test_options_of_images_are_resumed(tmp_path):
     assert train(train_base_model, "--train_iter=3", resume=last_model).step == 3
 
 
-@pytest.mark.slow
 def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, caplog):
     caplog.set_level(logging.INFO)
     photos, log = tmp_path / "photos", tmp_path / "tuned"
@@ -152,9 +150,7 @@ def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, cap
         assert held_out == (["a", "d", "g"] if not scores[1:] else ["d", "g"])
         assert f"on {len(held_out)} held-out images" in caplog.text
         last_line = caplog.messages[-1]
-        assert last_line.startswith(
-            "nothing was trained" if removed == "b" else ("next: ", "the checkpoint keeps")
-        )
+        assert last_line.startswith("nothing was trained" if removed == "b" else f"use {log}/best_model.pth")
         assert "segment.py" in last_line or removed == "b"
         for file in photos.glob(f"{removed}.*"):
             file.unlink()
@@ -175,7 +171,6 @@ def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, cap
     assert (log / "best_model.pth").exists()
 
 
-@pytest.mark.slow
 def test_start_from_trained_weights(bsds_root, run_folder, tmp_path, caplog):
     best, data = run_folder / "best_model.pth", {"bsds_root": bsds_root}
     options = [*SHORT, *NARROW, "--train_iter=1", "--lr=1e-4"]
@@ -190,7 +185,6 @@ def test_start_from_trained_weights(bsds_root, run_folder, tmp_path, caplog):
     assert "--lr 0.0001 suits Adam" in caplog.text
 
 
-@pytest.mark.slow
 def test_composite_training(composite_options, tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO)
     log, base = tmp_path / "log_composite", composite_options["base_model_weights"]
@@ -238,7 +232,6 @@ def test_bad_options(options, message, written_bsds, finished):
         train_base_model.main(options)
 
 
-@pytest.mark.slow
 def test_composite_after_base_model_with_the_default_folder(run_folder, composite_options, monkeypatch):
     monkeypatch.chdir(run_folder.parent)
     base = (run_folder / "best_model.pth").read_bytes()
