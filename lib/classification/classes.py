@@ -10,7 +10,8 @@ from skimage.util import map_array
 from lib.datasets.annotation_files import lay_on_top
 from lib.datasets.folder import FolderDataset
 from lib.datasets.labels import split_annotations
-from lib.datasets.meaning import BACKGROUND, Decision, decide, to_name
+from lib.datasets.legends import BACKGROUND, to_name
+from lib.datasets.meaning import Decision, decide
 from lib.files.images import read_image_shape
 from lib.postprocessing.connectivity import label_of_regions
 from lib.runtime.defaults import VOID
