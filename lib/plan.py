@@ -227,7 +227,7 @@ class Planner:
             n_guided_fine=n_guided_fine,
             min_cell_area=_MIN_CELL_AREA if is_merged else 1,
             with_contours=is_merged and self.model.contours is not None and is_wide and contour_weight > 0,
-            # At full resolution, the detector would add half to the time, and gain only 0.0006 ASA.
+            # At full resolution, the detector would add half to the time, and gain only about 0.001 ASA.
             detector_factor=usual_factor if options.reduce == 1 else 1,
             n_detector_stages=savings.n_detector_stages,
             merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,

@@ -61,9 +61,9 @@ class Decision:
             stored = label.read(size, image, below=roles.frames)
             void = [BACKGROUND] if roles.is_framed else []
             # Next to samples of classes, QuPath's ignored classes are the samples of the background.
-            is_void = np.isin(
-                stored.labels, void if self.ignore_label == BACKGROUND else void + roles.ignored
-            )
+            if self.ignore_label != BACKGROUND:
+                void += roles.ignored
+            is_void = np.isin(stored.labels, void)
             stored.labels[np.isin(stored.labels, roles.frames)] = BACKGROUND
         else:
             stored = label.read(size, image)
@@ -127,20 +127,7 @@ def decide(
         with suppress(InputError):  # The error is reported when the image is used.
             notes += _examine(decision, labels[image][0], image)
     if read_image:
-        find_list = cache(lambda start, lists: find_class_list(start, root, lists))
-        unstated = []
-        for image, files in labels.items():
-            image_rgb, decision.legends[image] = read_image(image), []
-            for label in files:
-                legend, is_stated = _read_legend(decision, label, image, image_rgb, find_list, notes)
-                decision.legends[image].append(legend)
-                unstated += [] if is_stated else [legend]
-        legends = [legend for of_image in decision.legends.values() for legend in of_image]
-        notes += unify_palettes(unstated)
-        for legend in legends:
-            legend.ignore(ignore_label)
-        notes += interpret_values(unstated, label_maps) if unstated else []
-        decision.values = assign_values({key for legend in legends for key in legend.keys.values()})
+        notes += _identify_classes(decision, labels, root, label_maps, read_image)
         notes.insert(0, f"the classes are {', '.join(decision.values)}")
     if notes:
         logger.info("ground truth: %s", "; ".join(dict.fromkeys(notes)))
@@ -173,6 +160,35 @@ def warn_of_skipped_shapes(labels: Labelled) -> None:
         logger.warning(text, counts.total(), next(iter(skipped)), classes)
 
 
+def _identify_classes(
+    decision: Decision,
+    labels: Labelled,
+    root: Path,
+    label_maps: str | None,
+    read_image: Callable[[Path], np.ndarray],
+) -> list[str]:
+    """Set the legends and the class values from all files, and return what the log says about them."""
+    find_list = cache(lambda start, lists: find_class_list(start, root, lists))
+    notes: list[str] = []
+    unstated = []
+    for image, files in labels.items():
+        image_rgb, decision.legends[image] = read_image(image), []
+        for label in files:
+            legend, is_stated = _read_legend(decision, label, image, image_rgb, find_list, notes)
+            decision.legends[image].append(legend)
+            if not is_stated:
+                unstated.append(legend)
+
+    notes += unify_palettes(unstated)
+    legends = [legend for of_image in decision.legends.values() for legend in of_image]
+    for legend in legends:
+        legend.ignore(decision.ignore_label)
+    if unstated:
+        notes += interpret_values(unstated, label_maps)
+    decision.values = assign_values({key for legend in legends for key in legend.keys.values()})
+    return notes
+
+
 def _list_shapes(label: Label, image: Path) -> list[Shape]:
     if isinstance(label, VectorFile):
         return list(label.read_layer(image).shapes.values())
@@ -200,11 +216,9 @@ def _choose_fields(decision: Decision, labels: Labelled, chosen: str | None, *, 
         text = "no field of %s seems to hold classes, so all its shapes form one class; %s"
         log_once(logger, "no class field", text, file, advice)
     names = " or ".join(sorted(set(decision.class_fields.values())))
-    return (
-        [f"the field {names} holds the classes (`class_field` selects another)"]
-        if names and is_strict
-        else []
-    )
+    if not names or not is_strict:
+        return []
+    return [f"the field {names} holds the classes (`class_field` selects another)"]
 
 
 def _examine(decision: Decision, label: Label, image: Path) -> list[str]:
@@ -252,7 +266,7 @@ def _read_legend(
     stored = decision.read(label, image_rgb.shape[:2], image)
     present = np.unique(np.ma.compressed(stored.labels)).tolist()
     if not isinstance(label, LabelMapFile):
-        notes += [note for note in _examine(decision, label, image) if note not in notes]
+        notes += _examine(decision, label, image)
         keys = {n: decision.class_of(label.file, stored.shapes[n]) if n else BACKGROUND for n in present}
         if label.kind == YOLO and (listing := find_list(label.file.parent, YOLO_LISTS)):
             numbers = {n: float(str(key).removeprefix("class ")) for n, key in keys.items() if n}

@@ -123,10 +123,8 @@ def signals_held_back() -> Iterator[None]:
     if not hasattr(signal, "pthread_sigmask"):  # Windows
         yield
         return
-    before, others = (
-        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS),
-        multiprocessing.active_children(),
-    )
+    others = multiprocessing.active_children()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
     try:
         yield
     finally:
