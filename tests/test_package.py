@@ -97,8 +97,8 @@ def test_the_wheel_adapts_evaluates_and_classifies(site, tmp_path):
     run("demo.make_cells cells")
     for file in tmp_path.glob("cells/*/0[1-9].*"):
         file.unlink()
-    advice = run("train_base_model --data_root cells/annotated --recipe adapt --train_iter 2")[-1]
-    assert "also in python -m ssn_superpixels.classify_superpixels: " in advice
+    *log, advice = run("train_base_model --data_root cells/annotated --recipe adapt --train_iter 2")
+    assert any("model to python -m ssn_superpixels.classify_superpixels" in line for line in log)
     run_apart(shlex.split(advice.rpartition(": ")[2])[1:], tmp_path, site)
     assert (tmp_path / "log/overlays/00.png").is_file()
     options = "--data_root cells/annotated --base_model_weights log/best_model.pth"

@@ -42,16 +42,14 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
         return f"the gain of {weights} is unknown, because the run has no validation score: {command}"
 
     # A composite has to beat the strongest of its baselines, none of which needs training.
-    baseline, gain = min(training.gains.items(), key=lambda item: item[1].mean)
-    choice = f"use {weights}"
+    baseline = training.strongest_baseline
+    gain, choice = training.gains[baseline], "next"
     if not gain.is_better and baseline == START:
-        choice += ", which keeps the initial weights"
+        choice = "the checkpoint keeps the initial weights"
     elif not gain.is_better:
         pretrained = {DEFAULT_MODEL: DEFAULT_BASE_WEIGHTS, DEFAULT_FLOW_MODEL: DEFAULT_COMPOSITE_WEIGHTS}
         weights = pretrained.get(baseline) or args.base_model_weights
         choice, with_extra = f"use {baseline}", with_extra and baseline != RGB_ALONE
-    if getattr(args, "recipe", None) == "adapt":
-        choice += ", also in classify_superpixels.py"
     return f"{choice}: {inference_command(args, training, weights, with_extra=with_extra)}"
 
 

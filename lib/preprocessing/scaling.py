@@ -189,7 +189,7 @@ def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequen
     """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
     if not (image.is_displayable and ranges[0] == (0, image.white)):
         described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
-        text = "%s: adjusted the contrast, as usual; black to white is %s, unless `value_range` is given"
+        text = "%s: automatic contrast (no action needed); black to white is %s, or set `value_range`"
         log_once(logger, "range", text, image.name, described, level=logging.INFO)
     for each, (black, white) in zip(contrast, ranges, strict=True):
         if each.margin > _MIN_MARGIN and 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black):

@@ -93,8 +93,9 @@ class FusionCrops(TrainingCrops):
         self.windows: list[dict[int, Example]] = [{} for _ in range(_N_STREAMS)]
         n_crops = recipe.n_steps * recipe.batch_size * n_ranks()
         n_read = min(len(dataset), n_crops, n_crops // _CROPS_PER_EXAMPLE + 2 * _N_STREAMS)
-        advice = "; raise `n_steps` to read more" if n_read < len(dataset) else ""
-        logger.info("the run reads up to %d of %d training images%s", n_read, len(dataset), advice)
+        if n_read < len(dataset):
+            text = "the run samples up to %d of the %d training images; a higher `n_steps` samples more"
+            logger.info(text, n_read, len(dataset))
 
     @cached_property
     def model(self) -> FusionSSNModel:

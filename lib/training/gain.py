@@ -1,6 +1,7 @@
 """The gain of a training run on held-out images or videos, and its statistical significance."""
 
 import math
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -71,6 +72,8 @@ def describe_gain(
     gain: Gain, over: str = START, unit: str = "images", *, metric: str = "asa", is_held_out: bool = True
 ) -> str:
     """Describe what training gained in a metric over a baseline, with the standard error."""
+    if gain.n_samples == 1:
+        unit = re.sub(r"s\b", "", unit, count=1)  # as in "group of images"
     samples = f"{gain.n_samples} {'held-out' if is_held_out else 'validation'} {unit}"
     text = f"gain over {over}: {gain} in {METRICS[metric].symbol} on {samples}"
     if gain.mean <= 0:

@@ -20,7 +20,7 @@ from lib.optflow.archive import write_flow_archive
 
 SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(" in path.read_text()]
 SCRIPTS += [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
-GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth"]
+GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth", "demo.make_videos"]
 
 # These options are appended to the examples of a script, so that they finish in a moment.
 _TRAINING = "--train_iter 1 --batchsize 1 --crop_size 32 --nspix 4 --nworkers 0"

@@ -150,7 +150,9 @@ def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, cap
         assert held_out == (["a", "d", "g"] if not scores[1:] else ["d", "g"])
         assert f"on {len(held_out)} held-out images" in caplog.text
         last_line = caplog.messages[-1]
-        assert last_line.startswith("nothing was trained" if removed == "b" else f"use {log}/best_model.pth")
+        assert last_line.startswith(
+            "nothing was trained" if removed == "b" else ("next: ", "the checkpoint keeps")
+        )
         assert "segment.py" in last_line or removed == "b"
         for file in photos.glob(f"{removed}.*"):
             file.unlink()

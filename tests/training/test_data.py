@@ -121,7 +121,7 @@ def test_the_verdict_says_what_it_rests_on(n_images, is_held_out, is_too_few, ca
     train("--data_root data --val_nspix 6 --hold_out auto")
     verdict, *caveats, advice = caplog.messages[-3 if is_too_few else -2 :]
     assert "gain over the default model: " in verdict
-    assert advice.startswith("use ")
+    assert advice.startswith(("next: python ", "use the default model: python "))
     assert ("held-out" in caplog.text) == ("held-out" in verdict) == is_held_out
     assert ("optimistic" in str(caveats)) != is_held_out
     assert caplog.text.count("fewer than three images") == str(caveats).count("fewer than") == is_too_few
