@@ -5,6 +5,7 @@ of images, such as "BSDS500 val" or "DAVIS bear". A shared checkpoint therefore 
 renamed or moved image is still recognized.
 """
 
+import filecmp
 import hashlib
 import logging
 from collections.abc import Iterable, Mapping
@@ -111,9 +112,9 @@ def _group_key(benchmark: str, folder: str) -> str:
 
 def _training_keys(path: Path | str) -> set[str]:
     """Return the keys that a checkpoint stores. The pretrained models store none, and are listed above."""
-    keys, checksum = set(read_checkpoint(path).get("training_data", ())), file_sha256(Path(path))
+    keys = set(read_checkpoint(path).get("training_data", ()))
     for name, (bsds_splits, video_lists) in _PRETRAINED_ON.items():
-        if file_sha256(SHIPPED_WEIGHTS[name]) == checksum:
+        if filecmp.cmp(SHIPPED_WEIGHTS[name], path, shallow=False):
             keys |= {_group_key("BSDS500", split) for split in bsds_splits}
             for video_list in video_lists:
                 videos = read_split(str(DEFAULT_BASE_WEIGHTS.with_name(video_list)))
