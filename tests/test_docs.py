@@ -95,7 +95,6 @@ RUNNABLE_BLOCKS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("block", RUNNABLE_BLOCKS)
 def test_commands_write_their_outputs(block):
     if "demo/make_depth.py scenes" in block:
@@ -154,7 +153,6 @@ EXAMPLES = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_in_python(example, capsys):
     exec(example, {"__name__": "example"})

@@ -115,6 +115,7 @@ def test_stages_give_the_result_of_the_call():
     np.testing.assert_array_equal(segmenter.merge(maps, graph, 30).labels, segmenter(IMAGE, 30).labels)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "zoom"), [("fast", 1), ("fast", 3), ("fast_flow", 1)])
 def test_all_calls_give_the_same_labels_in_a_sparse_mask(name, zoom, device):
     image = coffee()[:250].repeat(zoom, axis=0).repeat(zoom, axis=1)

@@ -30,7 +30,7 @@ jobs:
           cache: pip
           cache-dependency-path: requirements*.txt
       - run: pip install -r requirements-dev.txt && python -m pytest
-      - run: python -m pytest -m integration
+      - run: python -m pytest -m "slow or integration"
       - run: ruff check .
       - run: ruff format --check .
       - run: python .ci/check_wording.py

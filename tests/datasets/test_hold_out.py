@@ -92,6 +92,7 @@ def test_images_of_a_camera_are_samples_of_their_own():
         assert [file.stem for file in every_fourth.image_files] == [f"IMG_{idx}" for idx in numbers]
 
 
+@pytest.mark.slow
 def test_false_positive_rate_on_videos():
     """No checkpoint is better than another, and the frames of a video share most of their noise."""
     _, held_out = hold_out(Sequences(6, 10, is_video=True), "auto")

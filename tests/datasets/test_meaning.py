@@ -86,6 +86,7 @@ FOLDERS = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=14, derandomize=True, deadline=None, database=None)
 @given(
     order=st.permutations([0, 0, 1, 2, 2, 2]),

@@ -43,6 +43,7 @@ def test_every_pretrained_model_has_its_training_data_listed():
     assert provenance._PRETRAINED_ON.keys() == SHIPPED_WEIGHTS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("split", "warned"), [("train", ["fast", "best"]), ("val", ["fast"]), ("test", [])])
 def test_pretrained_models_on_bsds(bsds_root, split, warned, caplog):
     argv = [f"--bsds_root={bsds_root}", f"--bsds_split={split}", "--limit=1", "--nspix=12", "--metrics=asa"]
@@ -50,6 +51,7 @@ def test_pretrained_models_on_bsds(bsds_root, split, warned, caplog):
     assert re.findall(r"(\w+)_model\.pth was trained on", caplog.text) == warned
 
 
+@pytest.mark.slow
 def test_pretrained_flow_model_on_davis(davis_root, count_seen):
     for kind in ("JPEGImages", "Annotations"):
         folder = davis_root / "DAVIS" / kind / "480p"
@@ -60,6 +62,7 @@ def test_pretrained_flow_model_on_davis(davis_root, count_seen):
     assert count_seen(SHIPPED_WEIGHTS["fast"], dataset) == 0
 
 
+@pytest.mark.slow
 def test_copies_and_derived_models_inherit_the_training_data(bsds_root, base_weights, tmp_path, count_seen):
     dataset, copied = lib.BSDSDataset(bsds_root, "val"), shutil.copy(SHIPPED_WEIGHTS["small"], tmp_path)
     assert count_seen(copied, dataset) == 3
@@ -68,6 +71,7 @@ def test_copies_and_derived_models_inherit_the_training_data(bsds_root, base_wei
     assert count_seen(base_weights, dataset) == 3
 
 
+@pytest.mark.slow
 def test_own_images_are_recognized_after_renaming(own_images, base_weights, count_seen):
     add_entries(
         base_weights, provenance.describe_training_data(lib.FolderDataset(own_images).subset([0, 1, 3]), [])
@@ -84,6 +88,7 @@ def test_other_frames_of_a_training_video_count(davis_root, base_weights, count_
     assert count_seen(base_weights, dataset.subset([1])) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "n_seen"), [("init_weights", 0), ("teacher", 4)])
 def test_a_run_inherits_the_training_data_of_its_sources(
     option, n_seen, bsds_root, own_images, base_weights, tmp_path, count_seen

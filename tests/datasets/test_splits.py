@@ -111,6 +111,7 @@ def test_given_validation_set_replaces_the_val_folder(caplog):
     assert "--hold_out is not used" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["{split}/{kind}", "{kind}/{split}"])
 def test_each_split_keeps_its_labels_and_extra_channels(layout):
     write_dataset(layout=layout, kinds=("images", "masks", "depth"))
@@ -136,6 +137,7 @@ def test_run_of_an_earlier_version_keeps_its_images_whenever_it_is_resumed(caplo
     assert markers(open_training_sets(options(), Path("last_model.pth"))[0]) == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_evaluation_of_an_earlier_version_resumes_with_all_images(monkeypatch, caplog):
     write_dataset()
     argv = ["--data_root=data", "--base_model_weights=none", *QUICK]
@@ -149,6 +151,7 @@ def test_evaluation_of_an_earlier_version_resumes_with_all_images(monkeypatch, c
         assert json.loads(Path(out_dir, "results.json").read_text())["summaries"][0]["images"] == n_images
 
 
+@pytest.mark.slow
 def test_settings_are_tuned_on_val(base_weights, monkeypatch):
     write_dataset()
     monkeypatch.setattr(lib, "choose_settings", lambda segmenter, dataset, *_, **__: markers(dataset))
@@ -168,6 +171,7 @@ def test_mirrors_of_bsds(bsds_root, truth, capsys):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data_root", "val_data_root", "expected"),
     [

@@ -40,6 +40,7 @@ def contour_weights(tmp_path, base_weights):
     return path
 
 
+@pytest.mark.slow
 def test_without_weight_contours_change_nothing(base_weights, contour_weights):
     image_rgb, _ = make_quadrants()
     segmenter = Segmenter.from_checkpoint(contour_weights)
@@ -51,6 +52,7 @@ def test_without_weight_contours_change_nothing(base_weights, contour_weights):
     assert (without != with_contours).any()
 
 
+@pytest.mark.slow
 def test_train_on_own_images(bsds_root, composite_weights, contour_weights, tmp_path, capsys):
     start = load_model(contour_weights).model.contours.state_dict()
     options = [f"--bsds_root={bsds_root}", f"--init_weights={contour_weights}", "--nworkers=0"]
@@ -75,6 +77,7 @@ def test_train_on_own_images(bsds_root, composite_weights, contour_weights, tmp_
     assert "has no boundary detector" in error
 
 
+@pytest.mark.slow
 def test_interrupted_training_of_an_earlier_version(bsds_root, contour_weights, tmp_path, caplog):
     """Version 1.5.0 stored the network alone, without its model and images."""
     caplog.set_level("INFO")
@@ -96,6 +99,7 @@ def test_interrupted_training_of_an_earlier_version(bsds_root, contour_weights, 
     assert read_checkpoint(log / "last_model.pth")["step"] == 3
 
 
+@pytest.mark.slow
 def test_fine_tuning_says_what_contours_are_worth(bsds_root, contour_weights, tmp_path, caplog):
     caplog.set_level("INFO")
     options = [f"--bsds_root={bsds_root}", f"--init_weights={contour_weights}", "--n_mid_channels=8"]

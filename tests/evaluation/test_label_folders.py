@@ -39,6 +39,7 @@ def write_stripes(folder, counts, suffix="png"):
         WRITERS[suffix](path, stripes(n_stripes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_paired_difference_at_the_count_of_each_image(argv, suffix, bsds_root, base_weights, caplog):
     counts = {"100": 5, "102": 9, "103": 13}
@@ -58,6 +59,7 @@ def test_paired_difference_at_the_count_of_each_image(argv, suffix, bsds_root, b
     assert re.search(rf"\| \S+ - theirs .* {mean:.4f} \| {error:.4f} \|", caplog.text)
 
 
+@pytest.mark.slow
 def test_results_are_written_and_resumed(argv, capsys):
     write_stripes("a", {"100": 5, "101": 7})
     write_stripes("b/csv", {"103": 5}, "csv")

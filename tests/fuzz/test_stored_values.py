@@ -72,6 +72,7 @@ def resuming(folder):
     return [f"--resume={folder / 'last_model.pth'}", "--train_iter=3"]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(st.data(), st.sampled_from(OTHER_VALUES))
 def test_any_changed_setting_works_or_is_refused(finished, tmp_path_factory, data, value):

@@ -165,6 +165,7 @@ def test_gpu_reads_a_folder_in_batches(gpu, tmp_path):
         assert agreement(np.load(tmp_path / "l" / f"{idx}.npy"), alone) >= 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data_on_device", [True, False])
 def test_gpu_trains(data_on_device, gpu, bsds_root, tmp_path):
     teacher = load_model(shipped_weights("small"))

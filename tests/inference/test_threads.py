@@ -66,6 +66,7 @@ def segment_folder(*options):
     return np.stack([np.load(f"labels/{idx}.npy") for idx in range(len(FRAMES))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "options"), [(segment_folder, []), (segment_video, []), (segment_video, ["--flow", "--temporal"])]
 )

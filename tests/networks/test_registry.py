@@ -127,6 +127,7 @@ def test_the_output_layer_of_a_fusion_network_needs_no_special_name(tmp_path):
     assert adapt_normalized(tmp_path, 1) == {"hidden.weight"}
 
 
+@pytest.mark.slow
 def test_a_run_that_trained_the_output_layer_with_muon_resumes(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:  # Version 1.11 recognized the layer only by its name.
         patch.setattr(tasks, "find_output_weights", lambda *_: [])
@@ -149,6 +150,7 @@ def test_a_composite_starts_from_a_fusion_network_that_normalizes_its_input():
     assert network.hidden.weight.grad[:, :5].all()  # The descriptors can still learn.
 
 
+@pytest.mark.slow
 def test_it_trains_resumes_and_reloads(bsds_root, tmp_path):
     options = [*SHORT.split(), f"--bsds_root={bsds_root}", f"--out_dir={tmp_path}", "--resume=auto"]
     train_base_model.main([*options, "--architecture=TwoHeads", "--n_mid_channels=4", "--train_iter=1"])

@@ -89,6 +89,7 @@ def test_archives_are_found_by_video_and_method(tmp_path):
         find_archives(tmp_path, ["dogs", "cat", "cow"])
 
 
+@pytest.mark.slow
 def test_estimated_archives(clip, tmp_path, caplog, capsys):
     caplog.set_level("INFO")
     write_frames(tmp_path / "still", 2 * translated_frames(1, 0, 0))

@@ -52,6 +52,7 @@ def test_a_shot_change_needs_other_content(first, second, expected, is_inverted)
     assert is_shot_change(step[..., :2], step[..., 2:], (first, second), is_inverted=is_inverted) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_stored_flow", [False, True])
 def test_the_tracker_and_the_command_agree(tmp_path, monkeypatch, has_stored_flow):
     monkeypatch.chdir(tmp_path)

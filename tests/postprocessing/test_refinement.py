@@ -94,6 +94,7 @@ def test_finer_levels_of_a_reduced_photo_have_no_specks():
     assert finer.sizes.min() > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 8])  # the larger photo is reduced
 def test_objects_and_masks_stay_exact(segmenter, size):
     photo, disc = (each.repeat(size, axis=0).repeat(size, axis=1) for each in (PHOTO, DISC))

@@ -91,6 +91,7 @@ def test_factors_that_cannot_be_used():
         segment(0)
 
 
+@pytest.mark.slow
 def test_components_of_a_map_in_strips():
     labels = np.random.default_rng(0).integers(-1, 2, (70, 50)).astype(np.int8)
     labels = labels.repeat(70, axis=0).repeat(70, axis=1)  # 17 million pixels

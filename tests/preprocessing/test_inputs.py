@@ -3,6 +3,7 @@
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 from hypothesis import given, settings, strategies as st
 from PIL import Image
 
@@ -24,6 +25,7 @@ def assert_same(pictures):
         np.testing.assert_array_equal(picture.extra, pictures[0].extra)
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None, derandomize=True)
 @given(st.integers(0, 999), st.sampled_from([np.uint8, np.uint16]), st.sampled_from([30, 250]), st.booleans())
 def test_invalid_pixels_never_reach_the_networks(tmp_path_factory, seed, dtype, brightest, has_alpha):

@@ -93,6 +93,7 @@ def storages(draw):
     return dtype, unit * gain, unit * offset
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None, derandomize=True)
 @given(
     shape=st.tuples(st.integers(64, 130), st.integers(64, 130)),

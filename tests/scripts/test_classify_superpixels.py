@@ -37,6 +37,12 @@ def in_tmp_path(monkeypatch, tmp_path):
         Path(folder).mkdir()
 
 
+@pytest.fixture(autouse=True)
+def _small_forest(monkeypatch):
+    """On these small images, the overhead of each tree takes most of the time."""
+    monkeypatch.setattr("lib.classification.forest._N_TREES", 30)
+
+
 def draw_cells(seed, kinds=(1, 2, 1, 2)):
     """Return an image of separate cells, the number of each cell, and the kind of each pixel."""
     rng, (rows, cols) = np.random.default_rng(seed), np.indices((72, 96))
@@ -77,6 +83,7 @@ def read_table():
         return {(row["image"], row["class"]): row for row in csv.DictReader(file)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "values", "names"),
     [
@@ -140,6 +147,7 @@ def test_a_geotiff_keeps_its_place_and_the_table_its_stored_values():
     assert row["n_objects"] == "2"
 
 
+@pytest.mark.slow
 def test_an_extra_channel_tells_classes_of_one_color_apart():
     Path("heat").mkdir()
     for seed, folder in enumerate([*4 * ["annotated"], "others"]):
@@ -177,6 +185,7 @@ def test_images_that_trained_the_model_are_not_evaluated(caplog, n_trained, mess
     assert message in caplog.text
 
 
+@pytest.mark.slow
 def test_an_export_remembers_the_images_that_trained_and_selected_it(caplog):
     for seed in range(3):
         annotate(seed)
@@ -201,6 +210,7 @@ def test_a_still_time_lapse_is_one_scene():
     assert classify() == {}
 
 
+@pytest.mark.slow
 def test_land_cover_from_one_geotiff_and_sample_polygons(caplog):
     """Forest and water differ only in the near infrared."""
     rasterio, pyogrio, shapely = import_rasterio(), *map(pytest.importorskip, ("pyogrio", "shapely"))
@@ -237,6 +247,7 @@ def test_land_cover_from_one_geotiff_and_sample_polygons(caplog):
     assert "`ignore_label` 0" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_instances", [True, False])
 def test_touching_sample_cells_are_split_only_if_they_were_annotated_so(monkeypatch, has_instances):
     monkeypatch.setattr(make_cells, "CELL", np.array([-110, -60, 20]))  # Such cells need no adapted model.
@@ -251,6 +262,7 @@ def test_touching_sample_cells_are_split_only_if_they_were_annotated_so(monkeypa
     assert int(list(read_table().values())[1]["n_objects"]) == (cells.max() if has_instances else n_clumps)
 
 
+@pytest.mark.slow
 def test_a_fold_tunes_the_splitting_as_if_its_test_images_did_not_exist(monkeypatch):
     choose = Mock(wraps=fitting.choose_prominence)
     monkeypatch.setattr(fitting, "choose_prominence", choose)

@@ -83,6 +83,7 @@ def test_weights_are_named_and_those_of_a_training_are_not_forgotten(
     assert warning not in caplog.text
 
 
+@pytest.mark.slow
 def test_limit_metrics_and_resume(base_argv, bsds_root, davis_root, tmp_path, capsys):
     argv = [*base_argv, f"--davis_root={davis_root}", f"--davis_split={davis_root / 'both.txt'}"]
     argv += [f"--out_dir={tmp_path / 'o'}", "--nspix=24", "--metrics", "src", "asa", "--limit=1"]
@@ -135,6 +136,7 @@ def scores_of(script, argv, metric="compactness"):
     return {row["method"]: row[metric] for row in rows}
 
 
+@pytest.mark.slow
 def test_composite_is_compared_with_its_own_base(flow_argv, composite_weights, base_weights, caplog):
     """The pretrained base has a boundary detector and its own settings. The other one is not on file."""
     for composite, base in {"contour_composite": "contour", composite_weights: base_weights}.items():
@@ -144,6 +146,7 @@ def test_composite_is_compared_with_its_own_base(flow_argv, composite_weights, b
     assert "differs from the RGB part" not in caplog.text
 
 
+@pytest.mark.slow
 def test_training_free_mode_takes_dataset_flow_as_flow(flow_argv, davis_root, optflow_folder):
     rows, cols = np.mgrid[:60, :92]
     flow = np.where(np.hypot(rows - 22, cols - 30)[..., None] < 13, np.float32([2, 5, -2, -5]), 0)
@@ -158,6 +161,7 @@ def test_training_free_mode_takes_dataset_flow_as_flow(flow_argv, davis_root, op
     assert scores["training_free"] == expected.spixels["compactness"] != scores["base"]
 
 
+@pytest.mark.slow
 def test_named_base_is_used_and_resumed(flow_argv, tmp_path, caplog):
     """Version 1.7.0 chose these two models by default."""
     caplog.set_level("INFO")
@@ -183,6 +187,7 @@ def depth_argv(tmp_path, monkeypatch):
     return ["--data_root=images", "--ignore_label=255", "--extra=depth", "--nspix=12", "--nworkers=0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [eval_base_model, eval_optflow_composite_model])
 def test_training_free_mode_next_to_rgb_alone(script, depth_argv):
     scores = scores_of(script, [*depth_argv, "--compare", f"rgb={shipped_weights()}"], "asa")

@@ -35,6 +35,7 @@ def scenes(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_depth(scenes, base_weights, capsys):
     own = ["--base_model_weights", str(base_weights)]
     train_optflow_composite_model.main(["--data_root=photos", "--extra", "depth", *TRAINING, *own])

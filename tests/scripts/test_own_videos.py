@@ -161,6 +161,7 @@ def test_a_new_network_is_compared_with_the_pretrained_flow_model():
     assert START not in run.gains
 
 
+@pytest.mark.slow
 def test_another_base_gets_a_new_network(base_weights):
     write_videos()
     run = training.main([*ON_VIDEOS, *ONE_STEP, f"--base_model_weights={base_weights}", "--nworkers=0"])
@@ -304,6 +305,7 @@ def test_parts_of_one_video_in_two_splits_are_optimistic(name, seed, first_numbe
     assert ("optimistic" not in caplog.text) == is_disjoint
 
 
+@pytest.mark.slow
 def test_the_only_video_gives_an_optimistic_verdict(caplog):
     write_video("bay", draw(0, range(5)), [0, 4])
     training.main([*ON_VIDEOS, *ONE_STEP])

@@ -59,6 +59,7 @@ def test_video_with_a_depth_folder(disk, options):
         assert [object_iou(labels, disk) > 0.9 for labels in file["labels"]] == [True, True]
 
 
+@pytest.mark.slow
 def test_flow_selects_the_flow_model_for_a_video_file(here, caplog):
     pytest.importorskip("av")
     write_frames(here / "frames", [frame[:48, :64] for frame in translated_frames(3, 1, 2)])

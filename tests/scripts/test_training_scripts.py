@@ -111,6 +111,7 @@ def test_a_recipe_that_has_changed_since_changes_no_run(written_bsds, run_folder
     assert (training.step, training.recipe.distill_steps, training.model.contours) == (7, 0, None)
 
 
+@pytest.mark.slow
 def test_options_of_images_are_resumed(tmp_path):
     """Small negative numbers, lists and text; version 1.1.0 stored all of them as text."""
     photos = tmp_path / "photos"
@@ -132,6 +133,7 @@ def test_options_of_images_are_resumed(tmp_path):
     assert train(train_base_model, "--train_iter=3", resume=last_model).step == 3
 
 
+@pytest.mark.slow
 def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, caplog):
     caplog.set_level(logging.INFO)
     photos, log = tmp_path / "photos", tmp_path / "tuned"
@@ -173,6 +175,7 @@ def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, cap
     assert (log / "best_model.pth").exists()
 
 
+@pytest.mark.slow
 def test_start_from_trained_weights(bsds_root, run_folder, tmp_path, caplog):
     best, data = run_folder / "best_model.pth", {"bsds_root": bsds_root}
     options = [*SHORT, *NARROW, "--train_iter=1", "--lr=1e-4"]
@@ -187,6 +190,7 @@ def test_start_from_trained_weights(bsds_root, run_folder, tmp_path, caplog):
     assert "--lr 0.0001 suits Adam" in caplog.text
 
 
+@pytest.mark.slow
 def test_composite_training(composite_options, tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO)
     log, base = tmp_path / "log_composite", composite_options["base_model_weights"]
@@ -234,6 +238,7 @@ def test_bad_options(options, message, written_bsds, finished):
         train_base_model.main(options)
 
 
+@pytest.mark.slow
 def test_composite_after_base_model_with_the_default_folder(run_folder, composite_options, monkeypatch):
     monkeypatch.chdir(run_folder.parent)
     base = (run_folder / "best_model.pth").read_bytes()

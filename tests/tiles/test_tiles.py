@@ -100,6 +100,7 @@ def test_tiles_leave_no_seams_and_keep_the_accuracy():
     assert errors[0] < 1.1 * errors[1]
 
 
+@pytest.mark.slow
 def test_labels_depend_on_neither_the_kind_of_array_nor_the_scheduler():
     zarr = pytest.importorskip("zarr")
     expected = in_tiles(IMAGE).compute(scheduler="synchronous")
@@ -122,6 +123,7 @@ def test_nothing_is_read_before_the_labels_are_computed():
         in_tiles(IMAGE, mask=np.ones((3, 4)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [(60, 70, 3), (150, 340, 1), (300, 340, 3)])
 def test_a_lazy_reduction_is_computed_once(chunks):
     calls, stored = [], da.from_array(IMAGE, chunks)
@@ -181,6 +183,7 @@ def test_the_tiled_overlay_equals_the_whole_one(overlay):
     np.testing.assert_array_equal(tifffile.imread("o.tif"), expected)
 
 
+@pytest.mark.slow
 def test_a_geotiff_with_nodata_bands_a_mask_and_an_extra_channel(monkeypatch):
     pyogrio, shapely = pytest.importorskip("pyogrio"), pytest.importorskip("shapely")
     rows, cols = np.indices((300, 340))
@@ -256,6 +259,7 @@ def test_a_window_equals_that_part_of_the_whole_file(kind):
     assert np.abs(difference).mean() <= (kind in ("YCbCr", "CMYK"))
 
 
+@pytest.mark.slow
 def test_other_formats_are_read_whole_and_segmented_in_tiles(monkeypatch):
     pytest.importorskip("pyogrio")
     monkeypatch.setattr(jobs, "_MAX_PNG_PIXELS", 0)

@@ -17,6 +17,8 @@ from lib.metrics import score_label_maps
 from scenes import make_scene, make_scenes, write_scenes
 from ssn_superpixels import InputError, Segmenter, Tracker
 
+pytestmark = pytest.mark.slow  # Most of these tests share one training run.
+
 SHAPE = 64, 80
 SHORT = "--recipe adapt --crop_size 96 --batchsize 4 --val_nspix 6 --device cpu --precision fp32"
 UNSEEN = [make_scene("texture", SHAPE, seed) for seed in range(20, 26)]
@@ -47,7 +49,6 @@ def adapted(data, tmp_path_factory):
     return folder / "best_model.pth"
 
 
-@pytest.mark.slow
 def test_superpixels_learn_to_follow_a_texture_and_to_ignore_stronger_colors(adapted):
     before, after = (1 - measure_asa(Segmenter.from_checkpoint(each)) for each in ("fast", adapted))
     assert after < 0.7 * before  # The ratio is 0.26 to 0.62 over seven seeds.

@@ -79,6 +79,7 @@ def test_gradients_are_clipped_per_network():
     assert [float(weight.grad.norm()) for weight in weights] == pytest.approx([0.5, 1], rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harm", "is_dropped"), [((0.1, 0.11, 0.1), True), ((0.1, 0.3, 0.0), False), ((-0.1, -0.1, -0.1), False)]
 )

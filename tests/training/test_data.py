@@ -128,6 +128,7 @@ def test_the_verdict_says_what_it_rests_on(n_images, is_held_out, is_too_few, ca
     assert "give --recipe adapt" in caplog.text
 
 
+@pytest.mark.slow
 def test_images_that_trained_the_initial_checkpoint_are_not_held_out():
     write_scenes("data", make_scenes("texture", 4))
     first = train("--data_root data --val_nspix 6").data
@@ -203,6 +204,7 @@ def test_the_last_line_segments_the_folder_at_the_validated_scale(caplog):
     assert run_advised_command(caplog) == [240, 240]  # The masks are not segmented.
 
 
+@pytest.mark.slow
 def test_images_of_several_sizes_are_validated_at_one_superpixel_size(caplog):
     for name, shape in (("a", (96, 128)), ("b", (160, 192)), ("c", (160, 192))):
         write_objects(name, make_cells(shape))

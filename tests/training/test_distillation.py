@@ -25,6 +25,7 @@ def run(written_bsds, tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_the_recipe_trains_a_model_like_fast(run):
     model, fast = load_model(run / "last_model.pth").model, load_model("fast").model
     assert model.pipeline == HALF_RESOLUTION

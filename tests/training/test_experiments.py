@@ -32,6 +32,7 @@ def test_a_short_recipe_reaches_the_ground_truth(train):
     )
 
 
+@pytest.mark.slow
 def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
     caplog.set_level(logging.INFO)
     train("--n_mid_channels 4 --train_iter 2 --log_interval 1")

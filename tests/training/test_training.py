@@ -65,6 +65,7 @@ def train(base_weights, tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_depth_in_place_of_flow(train, tmp_path):
     """Settings of the run are given as one value, by keywords, or both."""
     training = train(Rooms(), RunSettings(n_kept=1), save_interval=4, ignore_background=True)
@@ -91,6 +92,7 @@ def test_steps_before_an_error_are_saved(train, tmp_path, error, save_minutes):
     assert read_checkpoint(tmp_path / "log/last_model.pth")["step"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_search")
 def test_run_ends_when_the_score_no_longer_rises(train, tmp_path, caplog):
     """Resumed, it has still ended. It chooses settings for inference once, unless that was stopped."""
@@ -179,6 +181,7 @@ def test_strongest_channels():
     torch.testing.assert_close(narrow.eval()(x), wide(x), atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_a_composite_keeps_any_gain_but_fine_tuning_needs_a_significant_one(train, base_weights, tmp_path):
     training = train(is_trained=True, validation_sets=one_room())  # One image makes no gain significant.
     assert training.gains[START].mean > 0
@@ -193,12 +196,14 @@ def test_a_composite_keeps_any_gain_but_fine_tuning_needs_a_significant_one(trai
     torch.testing.assert_close(kept, read_checkpoint(base_weights)["weights"], rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_fine_tuning_that_fails_before_its_first_step_goes_on(train, tmp_path):
     with pytest.raises(InputError, match="room 3 is cut off"):
         train(Rooms({2: InputError("room 3 is cut off")}), is_trained=True)
     assert train(resume=tmp_path / "log/last_model.pth").step == 8
 
 
+@pytest.mark.slow
 def test_composite_is_compared_with_rgb_alone_and_the_training_free_mode(train, caplog):
     caplog.set_level("INFO")
     training = train()
@@ -211,6 +216,7 @@ def test_composite_is_compared_with_rgb_alone_and_the_training_free_mode(train, 
     )  # depth is all that differs
 
 
+@pytest.mark.slow
 def test_scores_of_other_samples_are_measured_again(train, tmp_path):
     """Earlier versions stored a score for each frame, where there is now one for each video."""
     expected = train().gains[RGB_ALONE]
