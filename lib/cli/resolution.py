@@ -96,11 +96,16 @@ def resolve_options(parser: Parser, argv: Sequence[str] | None, recipes: Recipes
             raise InputError(
                 f"--{name} is tuned by --choose_settings; omit it, or give --choose_settings False"
             )
-    changed = [
-        f"{name}={values[name]}" for name in sorted(values) if values[name] not in (None, defaults[name])
-    ]
-    logger.info("options: %s", " ".join(changed))
+    changed = [name for name in sorted(values) if values[name] not in (None, defaults[name])]
+    logger.info("options: %s", " ".join(f"{name}={_format_value(values[name])}" for name in changed))
     return TrainingOptions(values, checkpoint, given)
+
+
+def _format_value(value: Any) -> str:
+    """Return a value for the log. An option without values, such as a bare --flow, is a switch."""
+    if isinstance(value, list):
+        return ",".join(map(str, value)) if value else "True"
+    return str(value)
 
 
 def _scale_recipe(recipe: Mapping[str, Any], n_steps: int | None, log_interval: int) -> dict[str, Any]:

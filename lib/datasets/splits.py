@@ -77,11 +77,11 @@ def select_splits(dataset: FolderDataset, **splits_by_task: Collection[str]) -> 
         if TEST in wanted and task != "evaluation":
             text = "%s has only test images with ground truth, so %s uses them; add train and val folders"
             logger.warning(text, dataset.root, task)
-    n_skipped = len(dataset) - sum(map(len, subsets))
-    if n_skipped:
-        clauses.append(f"{n_skipped} other images are skipped")
-        if TEST in splits and not any(TEST in wanted for wanted in splits_by_task.values()):
-            clauses[-1] += ", including the test split"
+    unused = set(splits).difference(*splits_by_task.values())
+    if TEST in unused:
+        clauses.append(f"the {splits.count(TEST)} images in the test split are reserved for evaluation")
+    if UNSPLIT in unused:
+        clauses.append(f"{splits.count(UNSPLIT)} images outside the split folders are skipped")
     if any(splits):
         logger.info("%s: %s", dataset.root, "; ".join(clauses))
     return subsets

@@ -63,12 +63,10 @@ class RunFolder:
                 if line["step"] <= (state["validated_step"] if "score" in line else step):
                     file.write(json.dumps(line) + "\n")
         self._tensorboard: Any = None
-        try:
+        with suppress(ImportError):  # TensorBoard is optional, because curves.png shows the same values.
             from torch.utils.tensorboard import SummaryWriter
 
             self._tensorboard = SummaryWriter(str(folder / "tensorboard"), purge_step=step + 1)
-        except ImportError:
-            logger.info("TensorBoard logging is off; to enable it: pip install tensorboard")
 
     def log(self, step: int, figures: Mapping[str, float]) -> None:
         """Add a line to the log, and its figures to TensorBoard; a validation redraws the curves."""

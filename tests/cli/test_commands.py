@@ -172,13 +172,14 @@ def test_all_scripts_answer_before_pytorch_is_loaded():
 
 
 @pytest.mark.slow
-def test_figures_are_drawn_if_a_notebook_names_its_backend(tmp_path):
+def test_figures_are_drawn_silently_even_if_a_notebook_names_its_backend(tmp_path):
     program = (
         "from lib import cli\ndef main():\n    from matplotlib import pyplot\n"
         f"    pyplot.figure().savefig({str(tmp_path / 'curve.png')!r})\ncli.run(main)"
     )
-    done = start(program, env={"MPLBACKEND": "module://backend_of_a_notebook"})
+    done = start(program, env={"MPLBACKEND": "module://backend_of_a_notebook", "MPLCONFIGDIR": str(tmp_path)})
     assert done.returncode == 0, done.stderr
+    assert "fontManager" not in done.stdout  # Matplotlib logs this when it is first used.
     assert (tmp_path / "curve.png").exists()
 
 

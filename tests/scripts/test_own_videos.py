@@ -88,6 +88,7 @@ def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     assert run.data.is_disjoint
     assert run.tasks[0].still_images == ()
     assert warnings_in(caplog) == []
+    assert " flow=True " in caplog.text
 
     segment.main(advised_options(caplog))
     assert re.search("model: .+/best_model.pth, on RGB and optical flow", caplog.text)
