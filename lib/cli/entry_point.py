@@ -256,7 +256,6 @@ def run(main: Callable[[], object]) -> NoReturn:
         with joined_ranks(), stop_flag.set_by_signals():
             level = logging.INFO if is_first_rank() else logging.ERROR
             logging.basicConfig(level=level, format="%(message)s", handlers=[_OutputHandler(sys.stdout)])
-            logging.getLogger("matplotlib").setLevel(logging.WARNING)  # It reports on its font cache.
             main()
     except OtherRankError:
         status = 1

@@ -65,5 +65,7 @@ def silence_readers() -> None:
     warnings.filterwarnings("ignore", module=r"PIL\.")
     for name in ("PIL", "tifffile", "rasterio", "pyogrio"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
+    for name in ("matplotlib", "httpx", "httpx2"):  # These log the font cache and each request of a download.
+        logging.getLogger(name).setLevel(logging.WARNING)
     os.environ.setdefault("OPENCV_LOG_LEVEL", "OFF")
     os.environ.setdefault("OPENCV_FFMPEG_LOGLEVEL", "-8")
