@@ -12,10 +12,10 @@ from typing import Any
 
 import ssn_superpixels
 from lib.files.weights import LoadedModel
-from lib.inference.tracking import TrackedFrame
 from lib.runtime.pipeline_settings import EARLIER_SETTINGS, PipelineSettings
 from lib.slic import SoftAssignment
 from lib.superpixels import SuperpixelGraph
+from lib.video.tracking import TrackedFrame
 
 API_PAGE = Path(__file__).with_name("api.md")
 

@@ -12,9 +12,9 @@ from skimage.data import astronaut, chelsea, horse
 
 from benchmarks.benchmark_clicks import click_and_score
 from lib import interactive as selecting
-from lib.inference.tracking import Tracker
 from lib.interactive import ObjectSelector
 from lib.runtime.errors import InputError
+from lib.video.tracking import Tracker
 from ssn_superpixels import Segmenter, shipped_weights
 
 ROW, COL = np.indices((120, 200))

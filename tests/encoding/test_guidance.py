@@ -8,10 +8,10 @@ import torch
 
 from lib.encoding.motion import remove_camera_motion
 from lib.files.weights import load_model, shipped_weights
-from lib.inference.tracking import Tracker
 from lib.runtime import notices
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
+from lib.video.tracking import Tracker
 from model import CompositeSSNModel
 
 ROWS, COLS = np.mgrid[:96, :136]

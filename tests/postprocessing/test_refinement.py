@@ -8,13 +8,13 @@ from skimage.data import astronaut
 from skimage.measure import label
 from skimage.segmentation import slic
 
-from lib.inference.tracking import Tracker
 from lib.metrics import score_label_maps
 from lib.plan import choose_factor
 from lib.postprocessing.connectivity import find_components
 from lib.postprocessing.merge_tree import merge_graph
 from lib.postprocessing.refinement import settle_borders
 from lib.postprocessing.region_graph import build_region_graph
+from lib.video.tracking import Tracker
 from ssn_superpixels import Segmenter, shipped_weights
 
 PHOTO = np.asarray(Image.fromarray(astronaut()).resize((240, 180)))

@@ -14,10 +14,10 @@ from skimage.measure import label
 from helpers import agreement
 from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS
 from lib.hierarchy import Hierarchy
-from lib.inference.tracks import link_pairs
 from lib.optflow.consistency import NO_PIXEL, find_origins
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.errors import InputError
+from lib.video.tracks import link_pairs
 from model import CompositeSSNModel, SSNPix
 from ssn_superpixels import Segmenter, Tracker, estimate_flow, shipped_weights
 

@@ -15,7 +15,6 @@ from PIL import Image
 
 from lib.encoding.encoder import PixelMaps
 from lib.files.images import accept_image
-from lib.inference.tracks import MEMORY, Tracks
 from lib.optflow.consistency import find_origins, invert_flow, zero_unknown
 from lib.optflow.estimation import choose_preset, estimate_flow_between
 from lib.optflow.shot_changes import is_shot_change
@@ -32,6 +31,7 @@ from lib.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
+from lib.video.tracks import MEMORY, Tracks
 
 
 class TrackedSuperpixels(NamedTuple):
