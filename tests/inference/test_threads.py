@@ -17,11 +17,12 @@ from helpers import translated_frames
 from lib.encoding.encoder import Encoder
 from lib.files.images import accept_image
 from lib.files.videos import Video
-from lib.inference.frames import FrameFiles, segment_frames
+from lib.inference.frames import segment_frames
 from lib.optflow.sources import FlowSettings
 from lib.runtime.errors import RunError
 from lib.runtime.signals import Stop, stop_flag
 from lib.runtime.threads import count_threads
+from lib.video.frames import FrameFiles
 from ssn_superpixels import Segmenter, Tracker, shipped_weights
 
 pytest.importorskip("av", reason="needs PyAV")

@@ -10,12 +10,12 @@ from skimage.data import gravel
 import estimate_optflow
 from helpers import INSIDE, fails_with, full_disk, translated_frames, write_frames, write_geotiff
 from lib.files.videos import open_video
-from lib.inference.frames import FrameFiles, read_frames
 from lib.optflow import FlowArchive, estimate_flow
 from lib.optflow.archive import find_archives
 from lib.optflow.estimation import ADAPTIVE, estimate_video_flow
 from lib.optflow.sources import FlowSettings, flows_of_images
 from lib.runtime.errors import InputError, RunError
+from lib.video.frames import FrameFiles, read_frames
 
 SHAPE = (20, 31)
 MOTION = np.array([1, -1])  # (dy, dx) from a frame to the next

@@ -10,8 +10,8 @@ from PIL import Image
 import extract_frames
 import lib
 from helpers import fails_with, translated_frames, write_video
-from lib.inference.frames import FrameFiles, read_frames
 from lib.runtime.errors import InputError
+from lib.video.frames import FrameFiles, read_frames
 
 SHAPE = 64, 96
 

@@ -1,0 +1,166 @@
+"""Generators that read the frames of a video with their optical flow, shot changes and repeats."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, pairwise, repeat
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from lib.annotations.labels import Label
+from lib.datasets.channels import ChannelFiles
+from lib.datasets.sources import Sources, read_inputs
+from lib.files.images import ImageReader
+from lib.files.videos import Video, show_frame
+from lib.optflow.archive import FlowArchive
+from lib.optflow.consistency import drop_invalid_directions
+from lib.optflow.estimation import estimate_video_flow
+from lib.optflow.files import FlowFiles
+from lib.optflow.shot_changes import is_shot_change
+from lib.optflow.sources import FlowSettings
+from lib.preprocessing.contrast import VideoContrast
+from lib.preprocessing.flow import FrameFlow
+from lib.preprocessing.inputs import Inputs
+from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.resampling import fit_flow
+from lib.runtime.errors import InputError, size_text
+from lib.runtime.signals import stop_flag
+from lib.runtime.threads import Mapper
+
+
+class FrameFiles(NamedTuple):
+    """Input files of a video. Each sequence has an entry for every frame, or is empty."""
+
+    flow: FlowArchive | FlowFiles | None = None
+    extras: Sequence[ChannelFiles | None] = ()  # None for a frame without extra channels
+    within: Sequence[Sequence[Label]] = ()
+    focus: Sequence[Sequence[Label]] = ()
+
+
+class Frame(NamedTuple):
+    """A frame with the inputs of `Segmenter.prepare` and of `Tracker.track`."""
+
+    inputs: Inputs  # Its flow is set last, when the neighboring frames are known.
+    flow: np.ndarray | None = None  # (H, W, 4), for the model; see `FlowArchive.read_frame`
+    # For the tracker: the flow of the previous frame and of this one, before `drop_invalid_directions`.
+    flow_pair: tuple[np.ndarray, np.ndarray] | None = None
+    starts_shot: bool = False  # True if the frame follows a shot change
+
+    def repeats(self, other: "Frame") -> bool:
+        """Return True if two frames differ in nothing but their flow."""
+        read = attrgetter("image.colors", "image.opacity", "extra", "within", "focus")
+        own, others = read(self.inputs), read(other.inputs)
+        return all(
+            first is second
+            or (first is not None and second is not None and first.tobytes() == second.tobytes())
+            for first, second in zip(own, others, strict=True)
+        )
+
+
+def read_frames(
+    video: Video,
+    images: Iterable[RawImage],
+    files: FrameFiles,
+    flow_settings: FlowSettings | None,
+    mapper: Mapper = map,
+) -> Iterator[Frame]:
+    """Yield the images of a video with their inputs. With `flow_settings`, flow is read or estimated."""
+    reader = ImageReader(video.value_range)
+    others = files.extras or repeat(None), files.within or repeat(()), files.focus or repeat(())
+    inputs = (
+        read_inputs(Sources(image, reader, extra=extra, within=within, focus=focus))
+        for image, extra, within, focus in zip(images, *others, strict=False)
+    )
+    if flow_settings is None:
+        return map(Frame, inputs)
+    frames = _add_flow(video, inputs, files.flow, flow_settings.preset, mapper)
+    return _drop_invalid_flow(frames) if flow_settings.drops_invalid else frames
+
+
+def _map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
+    """Call `function` through `mapper`, and let a stop signal abandon the calls in progress."""
+
+    def call(item: Any) -> Any:
+        with stop_flag.raises_at_once():
+            return function(item)
+
+    return mapper(call, items)
+
+
+def _of_one_size(images: Iterable[RawImage]) -> Iterator[RawImage]:
+    shape = None
+    for idx, image in enumerate(images):
+        if shape is not None and image.shape != shape:
+            found = f"frame {idx} is {size_text(image.shape)}"
+            raise InputError(f"{found}, but earlier frames are {size_text(shape)}")
+        shape = image.shape
+        yield image
+
+
+def _add_flow(
+    video: Video,
+    frames: Iterable[Inputs],
+    stored: FlowArchive | FlowFiles | None,
+    preset: str,
+    mapper: Mapper,
+) -> Iterator[Frame]:
+    """Yield each image with its `flow`, `flow_pair` and `starts_shot`."""
+    # `itertools.tee` would keep up to 57 frames that it has yielded.
+    waiting: deque[tuple[Inputs, np.ndarray]] = deque()
+
+    def read_ahead() -> Iterator[np.ndarray]:
+        contrast = VideoContrast()
+        for inputs in frames:
+            image_rgb = show_frame(inputs.image, contrast, inputs.value_range)
+            waiting.append((inputs, image_rgb))
+            yield image_rgb
+
+    if stored is None:
+        flows = estimate_video_flow(video.name, read_ahead(), preset, mapper)
+    else:
+        flows = (
+            fit_flow(stored.read_frame(idx), image_rgb.shape[:2], name=f"the flow in {stored.path}")
+            for idx, image_rgb in enumerate(read_ahead())
+        )
+    is_inverted = stored is not None and stored.is_inverted
+    previous_rgb = previous_flow = None
+    for flow in flows:
+        inputs, image_rgb = waiting.popleft()
+        frame = Frame(inputs, flow)
+        if previous_rgb is not None and previous_flow is not None:
+            forward, backward = previous_flow[..., :2], flow[..., 2:]
+            starts_shot = is_shot_change(
+                forward, backward, (previous_rgb, image_rgb), is_inverted=is_inverted
+            )
+            frame = frame._replace(flow_pair=(previous_flow, flow), starts_shot=starts_shot)
+        yield frame
+        previous_rgb, previous_flow = image_rgb, flow
+
+
+def _drop_invalid_flow(frames: Iterable[Frame]) -> Iterator[Frame]:
+    """Apply `drop_invalid_directions` to each frame, which reads one frame ahead."""
+    for frame, following in pairwise(chain(frames, [None])):
+        assert frame is not None
+        assert frame.flow is not None
+        ends_shot = following is not None and following.starts_shot
+        flow = drop_invalid_directions(frame.flow, starts_shot=frame.starts_shot, ends_shot=ends_shot)
+        yield frame._replace(flow=flow)
+
+
+def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Frame]:
+    """Give the inputs of each frame the contrast of its shot, and its flow if that guides the model."""
+    shot = VideoContrast()
+    for frame in frames:
+        shot = VideoContrast() if frame.starts_shot else shot
+        flow = FrameFlow(frame.flow) if is_guided and frame.flow is not None else None
+        yield frame._replace(inputs=replace(frame.inputs, image=shot.update(frame.inputs.image), flow=flow))
+
+
+def _skip_repeats(frames: Iterable[Frame]) -> Iterator[Frame | None]:
+    """Yield the frames, with None for each one that repeats the frame before it."""
+    previous = None
+    for frame in frames:
+        yield None if previous is not None and frame.repeats(previous) else frame
+        previous = frame
