@@ -1,8 +1,11 @@
 """Generators that read the frames of a video with their optical flow, shot changes and repeats."""
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import chain, pairwise, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -15,7 +18,7 @@ from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import ImageReader
 from lib.files.videos import Video, show_frame
 from lib.optflow.archive import FlowArchive
-from lib.optflow.consistency import drop_invalid_directions
+from lib.optflow.consistency import drop_invalid_directions, join_directions
 from lib.optflow.estimation import estimate_video_flow
 from lib.optflow.files import FlowFiles
 from lib.optflow.shot_changes import is_shot_change
@@ -23,11 +26,13 @@ from lib.optflow.sources import FlowSettings
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
 from lib.preprocessing.inputs import Inputs
+from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.resampling import fit_flow
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.signals import stop_flag
-from lib.runtime.threads import Mapper
+from lib.runtime.threads import Mapper, count_threads, worker_threads
+from lib.segmenter import Segmenter
 
 
 class FrameFiles(NamedTuple):
@@ -48,6 +53,11 @@ class Frame(NamedTuple):
     flow_pair: tuple[np.ndarray, np.ndarray] | None = None
     starts_shot: bool = False  # True if the frame follows a shot change
 
+    @property
+    def step(self) -> np.ndarray | None:
+        """The flow from the previous frame to this one and back, (H, W, 4); None at the start of a shot."""
+        return None if self.flow_pair is None or self.starts_shot else join_directions(*self.flow_pair)
+
     def repeats(self, other: "Frame") -> bool:
         """Return True if two frames differ in nothing but their flow."""
         read = attrgetter("image.colors", "image.opacity", "extra", "within", "focus")
@@ -57,6 +67,33 @@ class Frame(NamedTuple):
             or (first is not None and second is not None and first.tobytes() == second.tobytes())
             for first, second in zip(own, others, strict=True)
         )
+
+
+@contextmanager
+def open_frames(
+    segmenter: Segmenter,
+    video: Video,
+    files: FrameFiles,
+    flow_settings: FlowSettings,
+    needs_steps: bool,
+    max_threads: int | None = None,
+) -> Iterator[tuple[Iterator[Frame | None], Mapper]]:
+    """Yield the frames of a video, with None for each repeat, and a `map` that segments them in threads.
+
+    Optical flow is read or estimated if it guides the model, or if the caller `needs_steps` between frames.
+    """
+    images = _of_one_size(video.read_raw())
+    first = next(images, None)
+    if first is None:
+        raise InputError("the video has no frame")
+    n_threads = min(count_threads(segmenter.device, math.prod(first.shape), max_threads), len(video))
+    is_guided = flow_settings.is_model_input or reads_flow(segmenter.model, segmenter.scales)
+    needs_flow = needs_steps or is_guided
+    with worker_threads(n_threads) as in_threads:
+        mapper = partial(_map_until_stopped, in_threads)
+        images = chain([first], images)
+        frames = read_frames(video, images, files, flow_settings if needs_flow else None, mapper)
+        yield _skip_repeats(_complete_inputs(frames, is_guided=is_guided)), mapper
 
 
 def read_frames(
