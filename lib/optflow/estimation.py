@@ -11,6 +11,7 @@ import numpy as np
 from PIL import Image
 
 from lib.files.images import accept_image
+from lib.optflow.repeats import is_repeat
 from lib.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.preprocessing.image import Array
 from lib.preprocessing.raw_image import RawImage
@@ -100,7 +101,8 @@ def estimate_video_flow(
     The frames, (H, W, 3) uint8, are read one ahead, or further if `mapper` is that of `worker_threads`.
     `name` identifies the video in error messages. `preset` is "ultrafast", "fast" or "medium", as in OpenCV,
     or `ADAPTIVE`. That is "medium" with a coarser finest level for frames above 480p, so that the time hardly
-    grows with their size. `QUICK` is `ADAPTIVE` with fewer patches and iterations.
+    grows with their size. `QUICK` is `ADAPTIVE` with fewer patches and iterations. With these two
+    presets, the flow to a repeated frame is zero despite compression noise.
     """
     return mapper(partial(_estimate_frame_flow, preset), _with_neighbors(name, frames))
 
@@ -126,9 +128,10 @@ def _estimate_directions(preset: str, shape: tuple[int, ...], forward: tuple, ba
     """Return the flow (H, W, 4) of two pairs (source, target) of frames; zero for a target of None."""
     dis, flow = _create_dis(preset, shape), np.zeros((*shape, N_FLOW_CHANNELS), np.float32)
     for channel, (source, target) in ((0, forward), (2, backward)):
-        if target is not None:
-            vectors = dis.calc(source, target, None)  # (dx, dy)
-            flow[..., channel], flow[..., channel + 1] = vectors[..., 1], vectors[..., 0]
+        if target is None or (preset in (ADAPTIVE, QUICK) and is_repeat(source, target)):
+            continue
+        vectors = dis.calc(source, target, None)  # (dx, dy)
+        flow[..., channel], flow[..., channel + 1] = vectors[..., 1], vectors[..., 0]
     return flow
 
 

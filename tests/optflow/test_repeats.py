@@ -1,0 +1,75 @@
+"""Repeated frames are recognized after compression, and real changes are not taken for noise."""
+
+import io
+
+import numpy as np
+import pytest
+from scipy.ndimage import shift
+from skimage import data
+
+from lib.optflow.estimation import QUICK, estimate_video_flow
+from lib.optflow.repeats import is_repeat
+
+GRAVEL = np.dstack(3 * [data.gravel()])
+PLAIN = np.full((96, 128, 3), 120, np.uint8)
+
+
+def compress_repeats(codec, options):
+    """Return three images of a camouflaged, moving square, each three times, after compression."""
+    av, file = pytest.importorskip("av"), io.BytesIO()
+    with av.open(file, "w", format="matroska") as container:
+        stream = container.add_stream(codec, 30, width=128, height=96, options={"threads": "1", **options})
+        for left in np.repeat([30, 34, 38], 3):
+            frame = GRAVEL[:96, :128].copy()
+            frame[30:70, left : left + 40] = GRAVEL[300:340, 300:340]
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "rgb24")))
+        container.mux(stream.encode())
+    file.seek(0)
+    with av.open(file) as container:
+        return [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
+
+
+def add_noise(frame):
+    return (frame + np.random.default_rng(0).integers(-1, 2, frame.shape)).clip(0, 255).astype(np.uint8)
+
+
+def draw_square(background, side, contrast, left):
+    frame = background.astype(int)
+    frame[41 : 41 + side, left : left + side] += contrast
+    return frame.clip(0, 255).astype(np.uint8)
+
+
+@pytest.mark.parametrize(
+    ("codec", "options"),
+    [("libx264", {"crf": "18"}), ("libx264", {}), ("libvpx", {"b": "1M"}), ("mpeg4", {"b": "1M"})],
+)
+def test_compressed_repeats_are_recognized_and_have_no_flow(codec, options):
+    frames = compress_repeats(codec, options)
+    assert all(is_repeat(frames[idx - idx % 3], frame) for idx, frame in enumerate(frames))
+    assert not is_repeat(frames[0], frames[3])
+    flows = list(estimate_video_flow("clip", frames, QUICK))
+    assert [idx for idx, flow in enumerate(flows) if flow[..., :2].any()] == [2, 5]
+    assert [idx for idx, flow in enumerate(flows) if flow[..., 2:].any()] == [3, 6]
+
+
+@pytest.mark.parametrize(("side", "contrast"), [(2, 30), (6, 15), (4, (40, -20, 0))])
+def test_a_small_object_moves_under_noise(side, contrast):
+    first, second = (draw_square(PLAIN, side, contrast, left) for left in (50, 51))
+    assert is_repeat(first, add_noise(first))
+    assert not is_repeat(first, add_noise(second))
+
+
+def test_a_faint_object_moves_on_a_texture_without_noise():
+    assert not is_repeat(*(draw_square(GRAVEL[:96, :128], 8, 5, left) for left in (50, 51)))
+
+
+def test_a_part_of_the_frame_moves_by_a_fraction_of_a_pixel():
+    first, second = GRAVEL[:96, :128], GRAVEL[:96, :128].copy()
+    second[30:70, 40:80] = shift(first, (0, 0.2, 0), order=1)[30:70, 40:80]
+    assert not is_repeat(first, second)
+
+
+def test_a_change_of_brightness_or_size_is_not_a_repeat():
+    frame = GRAVEL[:96, :128]
+    assert not is_repeat(frame, add_noise(draw_square(frame, 20, 8, 50)))
+    assert not is_repeat(frame, frame[:-1])
