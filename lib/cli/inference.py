@@ -54,7 +54,7 @@ def _rgb_color(text: str) -> tuple[int, ...]:
 
 _MAIN_OPTIONS = (
     *("nspix", "spixel_size", "levels", "out", "base_model_weights", "comp_model_weights", "extra"),
-    *("extra_missing", "flow", "value_range", "temporal", "save_labels", "device"),
+    *("extra_missing", "flow", "value_range", "temporal", "supervoxels", "save_labels", "device"),
 )
 _IMAGES = "segment these image files, folders (recursively) or patterns such as '*.jpg', or one video"
 
@@ -151,6 +151,14 @@ class _Inputs:
         unless={"fine_factor": [1]},
         **FLAG,
     )
+    supervoxels = option(
+        "segment a whole video into exactly N supervoxels, which last longer than the tracks of --temporal; "
+        "this takes up to 4 MB of memory per 480p frame",
+        needs="video",
+        unless={"fine_factor": [1]},
+        type=positive_int,
+        metavar="N",
+    )
     every = option(
         "read only every Nth frame of a video, starting with the first",
         needs="video",
@@ -191,8 +199,7 @@ class _Outputs:
         choices=ANNOTATION_SUFFIXES,
     )
     save_lifetimes = option(
-        "with --temporal, plot the first and last frame of each track to this .png file",
-        needs="temporal",
+        "with --temporal or --supervoxels, plot the first and last frame of each track to this .png file",
         type=Path,
         metavar="FILE",
     )
@@ -290,6 +297,8 @@ class InferenceParser(Parser):
         value = re.search(r"^argument (--\w+): .* got '(.+)'$", message)
         if value and Path(value[2]).exists():
             message += f"; to segment it, give it before {value[1]}, or after --image"
+        if message == "argument IMAGE: not allowed with argument --video":
+            message += "; a run takes only one video, so start a separate run for each"
         super().error(message)
 
 
@@ -392,13 +401,17 @@ def _identify_input(parser: Parser, args: argparse.Namespace, *, has_image: bool
     if others and Path(others[0]).exists() and not (Path(last).exists() or glob.has_magic(last)):
         parser.error(f"no image file {last}; to write it, give --out {last}")
     is_pattern = glob.has_magic(last) and not Path(last).exists()
+    if (others or is_pattern) and (args.temporal or args.supervoxels or args.every > 1):
+        paths = [match for each in args.image for match in sorted(glob.glob(each)) or [each]]
+        if video := next((each for each in paths if _is_video(Path(each), args)), None):
+            parser.error(f"a run takes only one video, so start a separate run for each, such as {video}")
     if has_image and not others and not is_pattern and _is_video(Path(last), args):
         args.video = Path(last)
 
 
 def _is_video(path: Path, args: argparse.Namespace) -> bool:
     """Return True for a video file, and for a folder or a GIF if the options only make sense for a video."""
-    needs_video = args.temporal or Path(args.out or "").suffix.lower() == ".mp4"
+    needs_video = args.temporal or bool(args.supervoxels) or Path(args.out or "").suffix.lower() == ".mp4"
     if path.is_dir():
         return needs_video
     if path.suffix.lower() == ".gif":
@@ -422,6 +435,11 @@ def _check_combinations(parser: Parser, args: argparse.Namespace, defaults: argp
                 parser.error(f"--{name} cannot be combined with --{other} {getattr(args, other)}")
         if rules.get("of_images") and args.video is not None:
             parser.error(f"--{name} is for images, not for a video")
+    for name in ("nspix", "spixel_size", "levels", "temporal", "within", "focus"):
+        if args.supervoxels and name in changed:
+            parser.error(f"--{name} cannot be combined with --supervoxels")
+    if args.save_lifetimes and not (args.temporal or args.supervoxels):
+        parser.error("--save_lifetimes needs --temporal or --supervoxels")
     if "simplify" in changed and not args.save_outlines and args.annotation_format != "labelme_polygons":
         parser.error("--simplify needs --save_outlines, or --annotation_format labelme_polygons")
     if args.fine_factor not in (None, 1) and not args.enforce_connectivity:

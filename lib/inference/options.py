@@ -51,6 +51,7 @@ class VideoOptions(RunOptions):
     video: Path  # file, or folder of frames
     every: int = 1  # step between the frames that are read
     temporal: bool = False  # True for temporally consistent superpixels
+    supervoxels: int | None = None  # number of labels in the whole video, instead of `nspix`
     save_lifetimes: Path | None = None
 
 

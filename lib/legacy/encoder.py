@@ -63,7 +63,7 @@ class GatedEncoder(Encoder):
                 picture, small, factor, settings, weight=self.weight, skipped=skipped
             )
         is_guided = trust > 0 or bool(guidance.cues)
-        contours = self._detect(group, plan)[0] if plan.with_contours else None
+        contours = self._detect(group, plan)[0][0] if plan.with_contours else None
         if contours is not None and trust > 0:
             predicted, trust = self._predict(described, speed, small.rgb, contours)
             guidance = guidance.with_cues(predicted)

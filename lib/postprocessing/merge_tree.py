@@ -172,10 +172,15 @@ def _contract(graph: RegionGraph, kept: np.ndarray, absorbed: np.ndarray) -> Reg
             values[kept] += (fraction * (values[absorbed] - values[kept]).T).T
     target = np.arange(len(sizes))
     target[absorbed] = kept
+    return relabel_edges(graph, target)
+
+
+def relabel_edges(graph: RegionGraph, target: np.ndarray) -> RegionGraph:
+    """Move the edges of each region to its `target`, and drop those within a target."""
     edges = target.take(graph.edges)
     is_edge = edges[0] != edges[1]
     boundaries = graph.boundaries.apply(lambda sums: sums.compress(is_edge))
-    edges, boundaries = combine_edges(edges.compress(is_edge, axis=1), len(sizes), boundaries)
+    edges, boundaries = combine_edges(edges.compress(is_edge, axis=1), len(target), boundaries)
     return graph._replace(edges=edges, boundaries=boundaries)
 
 

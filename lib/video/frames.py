@@ -21,6 +21,7 @@ from lib.optflow.archive import FlowArchive
 from lib.optflow.consistency import drop_invalid_directions, join_directions
 from lib.optflow.estimation import estimate_video_flow
 from lib.optflow.files import FlowFiles
+from lib.optflow.repeats import is_repeat
 from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.sources import FlowSettings
 from lib.preprocessing.contrast import VideoContrast
@@ -29,6 +30,7 @@ from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.resampling import fit_flow
+from lib.preprocessing.scaling import show_image, to_uint8
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper, count_threads, worker_threads
@@ -59,13 +61,16 @@ class Frame(NamedTuple):
         return None if self.flow_pair is None or self.starts_shot else join_directions(*self.flow_pair)
 
     def repeats(self, other: "Frame") -> bool:
-        """Return True if two frames differ in nothing but their flow."""
-        read = attrgetter("image.colors", "image.opacity", "extra", "within", "focus")
-        own, others = read(self.inputs), read(other.inputs)
-        return all(
+        """Return True if this frame differs from an earlier one only in its flow and in compression noise."""
+        read = attrgetter("image.opacity", "extra", "within", "focus")
+        has_equal_maps = all(
             first is second
             or (first is not None and second is not None and first.tobytes() == second.tobytes())
-            for first, second in zip(own, others, strict=True)
+            for first, second in zip(read(self.inputs), read(other.inputs), strict=True)
+        )
+        images = replace(other.inputs.image, contrast=self.inputs.image.contrast), self.inputs.image
+        return has_equal_maps and is_repeat(
+            *(to_uint8(show_image(each, self.inputs.value_range)) for each in images)
         )
 
 
@@ -196,8 +201,11 @@ def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Fr
 
 
 def _skip_repeats(frames: Iterable[Frame]) -> Iterator[Frame | None]:
-    """Yield the frames, with None for each one that repeats the frame before it."""
+    """Yield the frames, with None for each one that repeats the last yielded frame."""
     previous = None
     for frame in frames:
-        yield None if previous is not None and frame.repeats(previous) else frame
-        previous = frame
+        if previous is not None and frame.repeats(previous):
+            yield None
+        else:
+            previous = frame
+            yield frame

@@ -17,6 +17,7 @@ from lib.encoding.encoder import PixelMaps
 from lib.files.images import accept_image
 from lib.optflow.consistency import find_origins, invert_flow, zero_unknown
 from lib.optflow.estimation import choose_preset, estimate_flow_between
+from lib.optflow.repeats import is_repeat
 from lib.optflow.shot_changes import is_shot_change
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.postprocessing.region_graph import RegionGraph
@@ -29,7 +30,7 @@ from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.resampling import average_blocks, middle_of_blocks
 from lib.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmenter import Segmenter, add_features
 from lib.superpixels import Superpixels
 from lib.video.tracks import MEMORY, Tracks
 
@@ -100,18 +101,11 @@ class Tracker:
     """
 
     def __init__(self, segmenter: Segmenter, n_spixels: int | Sequence[int] = 200) -> None:
-        if not isinstance(segmenter, Segmenter):
-            example = "Tracker(Segmenter.from_checkpoint(), 200)"
-            raise InputError(
-                f"must be a Segmenter, as in {example}, got {segmenter!r}", parameter="segmenter"
-            )
         counts = sorted(np.atleast_1d(n_spixels).tolist())
         if not counts or not all(isinstance(count, int) and count > 0 for count in counts):
             text = f"must be a positive integer or a list of them, got {n_spixels!r}"
             raise InputError(text, parameter="n_spixels")
-        if not segmenter.is_merged(counts[-1]):
-            text = "of 1 disables region merging, which tracking needs; use a higher value"
-            raise InputError(text, parameter="fine_factor")
+        check_segmenter(segmenter, counts[-1])
         self._segmenter, self._n_spixels = segmenter, counts[-1]
         self._levels = [Tracks(count, segmenter.model.position_channels) for count in counts]
         self._plain_result: TrackedFrame | None  # of the previous frame, if that was the only input
@@ -128,6 +122,7 @@ class Tracker:
         within: Array | None = None,
         focus: Focus | None = None,
         value_range: ValueRange | None = None,
+        with_features: bool = False,
     ) -> TrackedFrame:
         """Segment the next frame, and continue the tracks of the previous one.
 
@@ -145,6 +140,8 @@ class Tracker:
             Depth or other channels, as for `Segmenter`. A frame without them gets RGB superpixels.
         within, focus, value_range : optional
             See `Segmenter.__call__`. By default, a frame shares its range with the recent frames of its shot.
+        with_features : bool
+            Keep the learned features in the `superpixels` of the result.
 
         Returns
         -------
@@ -161,9 +158,11 @@ class Tracker:
         if self._previous_raw is not None:  # Optical flow needs the same scaling in both frames.
             previous = show_image(replace(self._previous_raw, contrast=image.contrast), value_range)
         is_plain = all(each is None for each in (flow, extra, within, focus))
-        is_repeat = previous is not None and np.array_equal(previous, image_rgb)
-        if is_repeat and is_plain and self._plain_result is not None:
-            return self._plain_result  # The flow to a repeated frame is zero, whatever is moving.
+        kept = self._plain_result if is_plain else None
+        if kept is not None and previous is not None and is_repeat(previous, image_rgb):
+            lacks_features = with_features and kept.superpixels.pixel_features is None
+            if not lacks_features:
+                return kept  # The flow to a repeated frame is zero, whatever is moving.
 
         step = None
         if previous is not None and previous.shape == image_rgb.shape:
@@ -177,7 +176,7 @@ class Tracker:
             inputs = replace(inputs, flow=FrameFlow(np.concatenate([-backward, backward], axis=2)))
         picture = self._segmenter.prepare(inputs)
         maps = self._segmenter.encode(picture, self._n_spixels)
-        result = self._link(maps, self._segmenter.oversegment(maps, self._n_spixels), step)
+        result = self._link(maps, self._segmenter.oversegment(maps, self._n_spixels), step, with_features)
         self._plain_result = result._replace(is_shot_change=False) if is_plain else None
         self._previous_raw = None if image.is_displayable else deepcopy(image)
         return result._replace(is_shot_change=True) if step is None and previous is not None else result
@@ -211,7 +210,9 @@ class Tracker:
             starts_shot = is_shot_change(step[..., :2], step[..., 2:], frames)
         return self._link(maps, graph, None if starts_shot else step)._replace(is_shot_change=starts_shot)
 
-    def _link(self, maps: PixelMaps, graph: RegionGraph, step: np.ndarray | None) -> TrackedFrame:
+    def _link(
+        self, maps: PixelMaps, graph: RegionGraph, step: np.ndarray | None, with_features: bool = False
+    ) -> TrackedFrame:
         """Merge the fine regions of a frame, and link the superpixels to the tracks along `step`."""
         segmenter, factor = self._segmenter, maps.factor
         if graph.leaves.min() == OUTSIDE:
@@ -223,6 +224,8 @@ class Tracker:
             else:
                 graph = self._add_track_features(graph, zero_unknown(average_blocks(step, factor) / factor))
         finest = segmenter.merge(maps, graph, self._n_spixels)
+        if with_features:
+            finest = add_features(segmenter, finest, maps)
         levels = [*(finest.at(level.n_spixels) for level in self._levels[:-1]), finest]
         with segmenter.stopwatch.stage("tracking"):
             if factor == 1:  # After upsampling, the refined graph would take as long as all of tracking.
@@ -243,13 +246,8 @@ class Tracker:
             with self._segmenter.stopwatch.stage("flow"):
                 step = estimate_flow_between(previous, image_rgb, preset)
         else:
-            step = check_flow(flow, image_rgb.shape[:2])
-            forward, backward = flow if isinstance(flow, tuple | list) else (flow, None)
-            is_inverted = forward is None or backward is None
-            if backward is None:
-                step[..., 2:] = invert_flow(zero_unknown(step[..., :2]))
-            elif forward is None:
-                step[..., :2] = invert_flow(zero_unknown(step[..., 2:]))
+            step = complete_step(flow, image_rgb.shape[:2])
+            is_inverted = not isinstance(flow, tuple | list) or any(each is None for each in flow)
         frames = previous, image_rgb
         return None if is_shot_change(step[..., :2], step[..., 2:], frames, is_inverted=is_inverted) else step
 
@@ -260,3 +258,24 @@ class Tracker:
         weight = math.sqrt(MEMORY / len(self._levels))
         tracked = [weight * level.follow(graph, origins, forward) for level in self._levels]
         return graph._replace(tracked_means=np.stack([math.sqrt(1 - MEMORY) * graph.means, *tracked], axis=1))
+
+
+def check_segmenter(segmenter: Segmenter, n_spixels: int) -> None:
+    """Raise an InputError unless an argument is a segmenter that merges regions."""
+    if not isinstance(segmenter, Segmenter):
+        text = f"must be a Segmenter, such as Segmenter.from_checkpoint(), got {segmenter!r:.60}"
+        raise InputError(text, parameter="segmenter")
+    if not segmenter.is_merged(n_spixels):
+        text = "of 1 disables region merging, which tracking and video graphs need; use a higher value"
+        raise InputError(text, parameter="fine_factor")
+
+
+def complete_step(flow: Flow, shape: tuple[int, int]) -> np.ndarray:
+    """Return the `step` of `Tracker.track` for given flow. A missing direction inverts the other one."""
+    step = check_flow(flow, shape)
+    forward, backward = flow if isinstance(flow, tuple | list) else (flow, None)
+    if backward is None:
+        step[..., 2:] = invert_flow(zero_unknown(step[..., :2]))
+    elif forward is None:
+        step[..., :2] = invert_flow(zero_unknown(step[..., 2:]))
+    return step

@@ -53,13 +53,13 @@ class Tracks:
         have the features of their region.
         """
         self._before = np.where(origins == NO_PIXEL, OUTSIDE, self._labels.ravel()[origins])
-        overlaps = _count_overlaps(graph.leaves, self._before, (len(graph.sizes), self.n_spixels))
+        overlaps = count_overlaps(graph.leaves, self._before, (len(graph.sizes), self.n_spixels))
         stays = find_targets(forward) != NO_PIXEL
         self._n_staying = np.bincount(self._labels[stays], minlength=self.n_spixels)
         for tracks in (self._last, self._lost):
             tracks["center"] += forward[self._nearest_pixels(tracks)]
 
-        current = _average(overlaps.T, graph.means)  # of the pixels that come from each track
+        current = average_features(overlaps.T, graph.means)  # of the pixels that come from each track
         if current.shape != self._last["features"].shape:
             self._last = self._replace_extra_features(self._last, current)
             at_centers = graph.means[graph.leaves[self._nearest_pixels(self._lost)]]
@@ -73,14 +73,14 @@ class Tracks:
         """Return the track ID of each superpixel, (S,) int32, given the regions and labels of the frame."""
         n_spixels, self._labels = self.n_spixels, labels
         now: np.ndarray = np.zeros(n_spixels, self._last.dtype)
-        regions = _count_overlaps(labels, graph.leaves, (n_spixels, len(graph.sizes)))
-        now["features"] = _average(regions, graph.means)
+        regions = count_overlaps(labels, graph.leaves, (n_spixels, len(graph.sizes)))
+        now["features"] = average_features(regions, graph.means)
         n_pixels = regions.sum(axis=1)
         sums = [np.bincount(labels.ravel(), each.ravel(), n_spixels) for each in np.indices(labels.shape)]
         now["center"] = np.stack(sums, axis=1) / np.maximum(n_pixels, 1)[:, None]
 
         # Because the flow is rounded, an overlap may exceed the number of pixels that stay inside the frame.
-        shared = _count_overlaps(labels, self._before, (n_spixels, len(self._last))).tocoo()
+        shared = count_overlaps(labels, self._before, (n_spixels, len(self._last))).tocoo()
         union = n_pixels[shared.row] + np.maximum(self._n_staying[shared.col] - shared.data, 0)
         scores = shared.data / union
         is_enough = scores >= _MIN_OVERLAP
@@ -160,13 +160,13 @@ def _row_type(n_features: int) -> np.dtype:
     return np.dtype([("id", np.int32), features, ("center", float, (2,)), ("n_frames_lost", int)])
 
 
-def _count_overlaps(first: np.ndarray, second: np.ndarray, shape: tuple[int, int]) -> csr_array:
+def count_overlaps(first: np.ndarray, second: np.ndarray, shape: tuple[int, int]) -> csr_array:
     """Count the pixels that each pair of regions of two label maps shares. `second` may hold `OUTSIDE`."""
     is_known = second != OUTSIDE
     pairs = first[is_known], second[is_known]
     return coo_array((np.ones(len(pairs[0])), pairs), shape=shape).tocsr()
 
 
-def _average(overlaps: csr_array, means: np.ndarray) -> np.ndarray:
+def average_features(overlaps: csr_array, means: np.ndarray) -> np.ndarray:
     """Average the features of regions, weighted by each row of their `overlaps`; 0 for an empty row."""
     return (overlaps @ means) / np.maximum(overlaps.sum(axis=1), 1)[:, None]
