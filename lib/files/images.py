@@ -53,7 +53,7 @@ class ImageReader(NamedTuple):
     def read(self, path: Path, window: Region | None = None) -> RawImage:
         """Read the stored values of the selected bands, or a `window` of a TIFF file that `has_windows`."""
         with named_errors(path, "image"):
-            stored = _read_picture(path, self.bands, window)
+            stored = read_stored(path, self.bands, window=window).in_whole_bytes()
             if stored.alpha_band in self.extra_bands:
                 whole = self.read_whole(path, window)
                 others = [band for band in whole.split_bands() if band != stored.alpha_band]
@@ -128,7 +128,7 @@ def read_brightness(path: Path, shape: tuple[int, int] | None = None) -> np.ndar
 
 def _read_marks(path: Path, window: Region | None = None) -> tuple[np.ndarray, np.ndarray, StoredImage]:
     """Read what is drawn for another image: colours, 0 without data, opacity (H, W), and the whole file."""
-    picture = _read_picture(path, window=window)
+    picture = read_stored(path, window=window).in_whole_bytes()
     colors, opacity = _split(picture.pixels)
     if picture.is_inverted:
         colors = (picture.white or top_of(colors)) - colors
@@ -320,15 +320,6 @@ def read_stored(
 
 def _choose_format(path: Path) -> ModuleType:
     return tiff if is_tiff(path) else jpeg2000 if jpeg2000.is_jpeg2000(path) else pillow
-
-
-def _read_picture(path: Path, bands: Bands | None = None, window: Region | None = None) -> StoredImage:
-    """Read grey or colours in 8 bits or more."""
-    stored = read_stored(path, bands, window=window)
-    pixels, white = stored.pixels, stored.white
-    if white is not None and white < 255:
-        pixels, white = np.rint(pixels * (255 / white)).astype(np.uint8), None
-    return stored._replace(pixels=pixels, white=white)
 
 
 def _unwrap_bytes(image: RawImage) -> RawImage:

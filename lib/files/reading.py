@@ -57,6 +57,12 @@ class StoredImage(NamedTuple):
         pixels = self.pixels if chosen == list(range(n_bands)) else self.pixels[..., chosen]
         return self._replace(pixels=pixels, has_opacity=bool(alpha))
 
+    def in_whole_bytes(self) -> "StoredImage":
+        """Scale values of fewer than 8 bits to the range from 0 to 255."""
+        if self.white is None or self.white >= 255:
+            return self
+        return self._replace(pixels=np.rint(self.pixels * (255 / self.white)).astype(np.uint8), white=None)
+
     def split_bands(self) -> dict[int, np.ndarray]:
         """Return each of all bands but alpha by its number, masked if nodata, not finite or transparent."""
         bands = dict(enumerate(np.moveaxis(self.pixels, 2, 0), start=1))
@@ -83,7 +89,7 @@ def named_errors(path: Path, kind: str) -> Iterator[None]:
         if isinstance(error, JSONDecodeError):
             raise InputError(f"{path} is not a readable {kind} (JSON syntax error: {error})") from error
         if Path(path).suffix.lower() in VIDEO_SUFFIXES:
-            raise InputError(f"{path} is a video; give it with `video`") from error
+            raise InputError(advise_extraction(Path(path))) from error
         if Path(path).suffix.lower() in (".heic", ".heif"):
             raise InputError(f"{path} is a HEIC image, which is not supported; save it as JPEG") from error
         reason = error.__cause__ if "previous exception" in str(error) else error  # as rasterio reports it
@@ -93,7 +99,7 @@ def named_errors(path: Path, kind: str) -> Iterator[None]:
 def advise_extraction(video: Path) -> str:
     """Return the advice for a video file that is given instead of its frames."""
     command = shlex.join(["python", "extract_frames.py", str(video)])
-    return f"{video.name} is a video, but annotated videos must be folders of frames; extract them: {command}"
+    return f"{video.name} is a video, but its frames are needed as images; extract them: {command}"
 
 
 def is_tiff(path: Path) -> bool:

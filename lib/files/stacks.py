@@ -12,7 +12,8 @@ import numpy as np
 
 from lib.files.listing import NAME
 from lib.files.pairing import find_nearest
-from lib.files.reading import VIDEO_SUFFIXES
+from lib.files.reading import VIDEO_SUFFIXES, is_tiff
+from lib.files.tiff_movies import count_frames, read_frames
 from lib.files.values import ARRAY_SUFFIXES, read_array, read_values, to_measurements
 from lib.files.videos import Video, open_video
 from lib.preprocessing.scaling import show_image
@@ -53,9 +54,12 @@ def open_stack(
     timestamps, which may leave frames without an entry. For `name`, see `read_array`. Raises `InputError` if
     the file has another number of entries.
     """
+    if is_tiff(path) and (indices := _select(count_frames(path), n_frames, every, path)):
+        maps = [frame.pixels for frame in read_frames(path, as_stored=True)]
+        return [StackEntry(path, partial(np.asanyarray, maps[idx])) for idx in indices]
     if not is_video(path) and path.suffix.lower() != ".gif":
         array = read_array(path, name) if path.suffix.lower() in ARRAY_SUFFIXES else read_values(path)
-        # MATLAB and multi-page TIFF files have the frames last. A short last axis holds color channels.
+        # MATLAB files and the bands of an image have the frames last. A short last axis holds color channels.
         axes = (0, array.ndim - 1) if array.shape[-1] > _MAX_COLOR_CHANNELS else (0,)
         for axis in axes if array.ndim in (3, 4) else ():
             is_frame_axis = np.sort(np.delete(array.shape, axis))[-2] > _MAX_COLOR_CHANNELS  # not the rows

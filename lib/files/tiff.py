@@ -2,7 +2,6 @@
 
 import logging
 import math
-from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
 from itertools import product
@@ -77,9 +76,7 @@ def read(
             log_once(logger, "several pages", text, path, n_pages, read)
         is_default = bands is None and not whole
         stack = alike if has_pages_as_bands and not is_default else []
-        # ImageJ stores an inverting lookup table as "0 is white".
-        is_inverted = page.photometric == PHOTOMETRIC.MINISWHITE and not (tiff.is_imagej or tiff.is_ome)
-        has_table = _has_lookup_table(page)
+        has_table = has_lookup_table(page)
         if has_table:
             log_lookup_table(path)
         chosen = bands or ((1,) if has_table and page.samplesperpixel == 1 else None)
@@ -95,24 +92,20 @@ def read(
             else:
                 return read_converted(path, bands, window)
             if pixels is None:
-                return _read_by_pillow(path, page, bands, is_inverted=is_inverted)  # which is upright
+                return _read_by_pillow(path, page, bands)  # which is upright
             if (whole or stack) and nodata is not None:  # without GDAL
                 pixels = np.ma.MaskedArray(pixels, pixels.astype(np.float32) == np.float32(nodata))
-            alpha_band, is_rgb = _find_alpha_band(page), page.photometric == PHOTOMETRIC.RGB
-            stored = StoredImage(pixels, has_colors=is_rgb, alpha_band=alpha_band)
+            stored = describe_pixels(page, pixels)
             if bands is not None:
                 stored = stored.with_bands(bands)
             elif not whole:
-                stored = stored.with_default_bands()
-                if 1 in page.extrasamples:  # The colors are premultiplied.
-                    colors = np.minimum(stored.pixels[..., :-1], stored.pixels[..., -1:])
-                    stored.pixels[..., :-1] = colors / np.maximum(opacity_of(stored.pixels), 1e-9)
+                stored = choose_default_bands(page, stored)
             stored = stored._replace(pixels=turn(stored.pixels, page.tags.valueof(ORIENTATION_TAG)))
         if is_default:
             warn_of_unused_bands(path, n_alike if has_pages_as_bands else page.samplesperpixel, stored)
         white = None if is_palette else _white_of(page)
         is_lossy = any(word in repr(page.compression) for word in ("JPEG", "JP2000", "WEBP"))
-        return stored._replace(white=white, is_inverted=is_inverted, is_lossy=is_lossy)
+        return stored._replace(white=white, is_inverted=_is_inverted(page), is_lossy=is_lossy)
 
 
 def is_time_series(path: Path) -> bool:
@@ -127,18 +120,26 @@ def is_time_series(path: Path) -> bool:
     return False
 
 
-def read_time_series(path: Path) -> Iterator[StoredImage]:
-    """Yield the frames of a file that `is_time_series`, with their stored values and up to three channels."""
-    from tifffile import TiffFile  # takes time to load
+def describe_pixels(page: "TiffPage", pixels: np.ndarray) -> StoredImage:
+    """Return all bands (H, W, C) with what the tags of their page say about them."""
+    from tifffile import PHOTOMETRIC
 
-    with TiffFile(path) as tiff:
-        series, page = tiff.series[0], tiff.pages.first
-        if series.axes[1:] not in ("YX", "YXS", "SYX", "CYX") or series.sizes.get("channel", 1) > 3:
-            raise InputError(f"has the axes {series.axes}; save one plane of up to three channels over time")
-        for frame in series.asarray(out="memmap"):  # A stack may not fit into memory.
-            pixels = np.atleast_3d(frame if series.axes[1] == "Y" else np.moveaxis(frame, 0, 2))
-            stored = StoredImage(np.array(pixels), _white_of(page), has_colors="S" in series.axes)
-            yield stored.with_bands((1, 2)) if pixels.shape[2] == 2 and "C" in series.axes else stored
+    return StoredImage(
+        pixels,
+        _white_of(page),
+        is_inverted=_is_inverted(page),
+        has_colors=page.photometric == PHOTOMETRIC.RGB,
+        alpha_band=_find_alpha_band(page),
+    )
+
+
+def choose_default_bands(page: "TiffPage", stored: StoredImage) -> StoredImage:
+    """Choose gray or the colors of a page, followed by its alpha channel if there is one."""
+    stored = stored.with_default_bands()
+    if 1 in page.extrasamples:  # The colors are premultiplied.
+        colors = np.minimum(stored.pixels[..., :-1], stored.pixels[..., -1:])
+        stored.pixels[..., :-1] = colors / np.maximum(opacity_of(stored.pixels), 1e-9)
+    return stored
 
 
 def check_size(shape: tuple[int, int]) -> None:
@@ -197,10 +198,10 @@ def _is_plain(page: "TiffPage") -> bool:
 
     has_values = page.photometric in (PHOTOMETRIC.RGB, PHOTOMETRIC.MINISBLACK, PHOTOMETRIC.MINISWHITE)
     has_layout = page.dtype is not None and page.bitspersample > 1 and page.axes in ("YX", "YXS", "SYX")
-    return has_layout and (has_values or _has_lookup_table(page))
+    return has_layout and (has_values or has_lookup_table(page))
 
 
-def _has_lookup_table(page: "TiffPage") -> bool:
+def has_lookup_table(page: "TiffPage") -> bool:
     """Return True if a page has intensities, and a palette that is only for display."""
     from tifffile import PHOTOMETRIC
 
@@ -247,14 +248,14 @@ def _decode_window(page: "TiffPage", window: Region) -> np.ndarray:
     return pixels[rows, cols].reshape(*stop - start, -1)
 
 
-def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None, *, is_inverted: bool) -> StoredImage:
+def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None) -> StoredImage:
     try:
         stored = pillow.read(path, bands)
     except OSError:
         page.asarray()  # If a codec is missing, the error of tifffile names it and its package.
         raise
     if page.photometric == 0 and page.bitspersample == 8:  # Pillow has inverted the values.
-        return stored._replace(pixels=255 - stored.pixels, is_inverted=is_inverted)
+        return stored._replace(pixels=255 - stored.pixels, is_inverted=_is_inverted(page))
     return stored
 
 
@@ -281,6 +282,12 @@ def _read_bands(page: "TiffPage", series: "list[TiffPageSeries]", *, is_stack: b
         if "imagecodecs" in str(error) and (is_grey or (is_rgb and page.samplesperpixel <= 4)):
             return None
         raise
+
+
+def _is_inverted(page: "TiffPage") -> bool:
+    """Return True if 0 is white. ImageJ stores an inverting lookup table so, which is only for display."""
+    is_for_display = (page.parent.is_imagej or page.parent.is_ome) and page.bitspersample > 1
+    return page.photometric == 0 and not is_for_display
 
 
 def _white_of(page: "TiffPage") -> int | None:

@@ -1,5 +1,6 @@
 """Read the frames of a video one at a time: of a video file, an animated picture, or a folder of images."""
 
+import logging
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,14 +17,16 @@ from tqdm import tqdm
 
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, resize_image, to_raw_image
 from lib.files.kinds import CHANNEL_WORD
-from lib.files.reading import named_errors
+from lib.files.reading import is_tiff, named_errors
 from lib.files.sequences import list_in_order, name_video
-from lib.files.tiff import is_time_series, read_time_series
+from lib.files.tiff_movies import count_frames, read_frames
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import ValueRange, show_image
-from lib.runtime.errors import InputError, missing_path, need
-from lib.runtime.notices import hides_progress
+from lib.runtime.errors import InputError, missing_path, need, size_text
+from lib.runtime.notices import hides_progress, log_once
+
+logger = logging.getLogger(__name__)
 
 FRAME_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".ppm", ".pgm", ".tif", ".tiff", ".webp")
 NEEDS_AV = "video files need PyAV: pip install av; folders of frames work without it"
@@ -71,13 +74,19 @@ def show_frame(frame: RawImage, recent: VideoContrast, value_range: ValueRange |
 
 
 def open_video(
-    path: Path, *, every: int = 1, reader: ImageReader = DEFAULT_READER, keeps_bits: bool = False
+    path: Path,
+    *,
+    every: int = 1,
+    reader: ImageReader = DEFAULT_READER,
+    keeps_bits: bool = False,
+    has_labels: bool = False,
 ) -> Video:
     """Open a video file, an animated picture or a folder of frames; raises `InputError` if it is none.
 
     Only one of `every` frames is read, from the first. With `keeps_bits`, as for depth, only the luma of
     a video of more than 8 bits is read, in 16 bits, and a file with several video streams is rejected.
-    Otherwise, its color stream is read.
+    Otherwise, its color stream is read. If a file `has_labels`, the palette of a TIFF movie is not applied.
+    All frames of a file get the size of the first one, and neither depth nor labels are interpolated.
     """
     if path.is_dir():
         files = list_in_order(path, FRAME_SUFFIXES)
@@ -91,14 +100,16 @@ def open_video(
         header = file.read(12)
     if not header:
         raise InputError(f"{path} is empty")
-    is_picture = re.match(rb"GIF8|\x89PNG|RIFF....WEBP|II\*\0|MM\0\*", header, re.DOTALL)
-    if is_time_series(path):
-        video = _open_time_series(path)
+    as_stored = keeps_bits or has_labels
+    if is_tiff(path):
+        video = _open_tiff_movie(path, as_stored=as_stored)
+    elif re.match(rb"GIF8|\x89PNG|RIFF....WEBP", header, re.DOTALL):
+        video = _open_animation(path)
     else:
-        video = _open_animation(path) if is_picture else _open_video_file(path, keeps_bits=keeps_bits)
+        video = _open_video_file(path, keeps_bits=keeps_bits)
 
     def read() -> Iterator[RawImage]:
-        return islice(video.read_raw(), 0, None, every)
+        return _resize_to_first(islice(video.read_raw(), 0, None, every), interpolates=not as_stored)
 
     return replace(video, times=_thin_out(video.times, every), read_raw=read, value_range=reader.value_range)
 
@@ -129,29 +140,47 @@ def _thin_out(times: np.ndarray, every: int) -> np.ndarray:
     return np.append(times[:-1:every], times[-1])
 
 
-def _open_time_series(path: Path) -> Video:
-    """Open a TIFF stack. Unlike Pillow, this keeps all bits, and joins the channels of a point in time."""
+def _resize_to_first(frames: Iterator[RawImage], *, interpolates: bool) -> Iterator[RawImage]:
+    """Yield the frames at the size of the first one. Browsers change the resolution while they record."""
+    shape = None
+    for frame in frames:
+        shape = shape or frame.shape
+        if frame.shape != shape:
+            text = "%s changes its resolution, so all frames are scaled to the size of the first one, %s"
+            log_once(logger, f"resolution of {frame.name}", text, frame.name, size_text(shape))
+            opacity = None if frame.opacity is None else _resize(frame.opacity, shape, order=0)
+            order = 1 if interpolates and opacity is None else 0  # Transparent pixels may hold any value.
+            channels = [_resize(each, shape, order=order) for each in np.moveaxis(frame.colors, 2, 0)]
+            frame = replace(frame, colors=np.dstack(channels), opacity=opacity)
+        yield frame
 
+
+def _resize(channel: np.ndarray, shape: tuple[int, int], *, order: int) -> np.ndarray:
+    from skimage.transform import resize  # takes time to load
+
+    resized = resize(channel, shape, order, mode="edge", preserve_range=True, anti_aliasing=order > 0)
+    return (resized if channel.dtype.kind == "f" else resized.round()).astype(channel.dtype)
+
+
+def _open_tiff_movie(path: Path, *, as_stored: bool) -> Video:
     def frames() -> Iterator[RawImage]:
-        with named_errors(path, "TIFF stack"):
-            for stored in read_time_series(path):
-                yield to_raw_image(stored, str(path)).without_holes()
+        for stored in read_frames(path, as_stored=as_stored):
+            yield to_raw_image(stored.in_whole_bytes(), str(path)).without_holes()
 
-    return Video(path.stem, np.arange(sum(1 for _ in frames()) + 1) / DEFAULT_FRAME_RATE, frames)
+    return Video(path.stem, np.arange(count_frames(path) + 1) / DEFAULT_FRAME_RATE, frames)
 
 
 def _open_animation(path: Path) -> Video:
-    """Open a GIF, WebP, APNG or TIFF file; frames lie on white where they are transparent."""
+    """Open a GIF, WebP or APNG file; frames lie on white where they are transparent."""
 
     def frames() -> Iterator[tuple[RawImage, float]]:
         """Yield the frames with their milliseconds."""
-        formats = ["GIF", "WEBP", "PNG", "TIFF"]
-        with named_errors(path, "animation"), Image.open(path, formats=formats) as image:
+        with named_errors(path, "animation"), Image.open(path, formats=["GIF", "WEBP", "PNG"]) as image:
             # In an APNG, a picture for programs without animations may come first.
             first = int(image.info.get("default_image", False))
             for frame in islice(ImageSequence.Iterator(image), first, None):
                 frame.load()  # sets the duration of a WebP
-                delay = 1000 / DEFAULT_FRAME_RATE if image.format == "TIFF" else frame.info.get("duration", 0)
+                delay = frame.info.get("duration", 0)
                 raw = accept_image(frame, name=str(path)).without_holes()
                 yield raw, delay if delay > 10 else 100  # as in browsers
 
