@@ -104,3 +104,56 @@ def test_wrong_inputs_write_nothing(inputs, message, capsys):
         write_stack(f"{folder}/volume.tif", np.zeros((2, 3, 20, 31), np.uint8), "TZYX")
     assert message in fails_with(extract_frames.main, inputs, capsys)
     assert not Path("videos").exists()
+
+
+def read_files():
+    return {file: file.read_bytes() for file in Path("videos").rglob("[0-9]*.*")}
+
+
+@pytest.mark.parametrize(
+    "mask", ["images/clip/00001.png", "images/clip/1.png", "images/clip/00009.tif", "masks/clip/00001.png"]
+)
+def test_no_file_changes_if_a_mask_would_be_lost(mask, capsys):
+    options = ["other.mp4", "clip.mp4", "--overwrite", *(["--masks"] if "masks" in mask else [])]
+    write_clip(2)
+    write_clip(3, name="other.mp4")
+    extract_frames.main(options)
+    extract_frames.main(options)  # Equal files may be replaced, even if they are masks.
+    Image.fromarray(np.tri(*SHAPE, dtype=np.uint8)).save(f"videos/{mask}")
+    Path("videos", mask).parents[1].joinpath("other/00002.png").unlink()
+    before = read_files()
+    assert "may be a mask" in fails_with(extract_frames.main, options, capsys)
+    assert read_files() == before
+
+
+def test_a_range_keeps_its_numbers_and_the_other_frames(capsys, caplog):
+    caplog.set_level("INFO")
+    frames = list(lib.open_video(write_clip(6)).read())
+    extract_frames.main(["clip.mp4", "--first", "1", "--last", "2"])
+    (folder,) = extract_frames.main(["clip.mp4", "--first", "5", "--overwrite"])
+    assert caplog.messages[-1].endswith("videos/masks/clip/00005.png")
+    assert sorted(int(file.stem) for file in folder.iterdir()) == [1, 2, 5]
+    for file in folder.iterdir():
+        np.testing.assert_array_equal(Image.open(file), frames[int(file.stem)])
+    assert "only the frames 0 to 5" in fails_with(extract_frames.main, ["clip.mp4", "--first", "6"], capsys)
+
+
+def test_colors_of_10_bits_fill_their_file():
+    av, image = pytest.importorskip("av"), translated_frames(1, 0, 0)[0][:64, :96].copy()
+    with av.open("clip.mkv", "w") as container:
+        stream = container.add_stream("ffv1", 30, width=96, height=64, pix_fmt="yuv444p10le")
+        container.mux(stream.encode(av.VideoFrame.from_ndarray(image, "rgb24")) + stream.encode())
+    file = extract_frames.main(["clip.mkv"])[0] / "00000.tif"
+    with Image.open(file) as shown:
+        np.testing.assert_allclose(np.asarray(shown, float), image, atol=3)
+    (frame,) = lib.open_video(Path("clip.mkv")).read_raw()
+    np.testing.assert_array_equal(tifffile.imread(file) >> 6, frame.colors)
+    assert file.stat().st_size < frame.colors.nbytes
+
+
+def test_only_frames_are_inverted_and_not_masks():
+    values = np.stack(2 * [np.tri(*SHAPE, dtype=np.uint8)])
+    tifffile.imwrite("cells.tif", values, photometric="miniswhite")
+    for options, expected in (([], 255 - values[0]), (["--masks"], values[0])):
+        (folder,) = extract_frames.main(["cells.tif", *options])
+        np.testing.assert_array_equal(Image.open(folder / "00000.png"), expected)
