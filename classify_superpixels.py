@@ -90,6 +90,8 @@ def plan_jobs(
     args: argparse.Namespace, loaded: lib.LoadedModel, label_files: list[Path]
 ) -> list[lib.ImageJob]:
     """Find the images to classify, and name their outputs."""
+    from lib.files.reading import advise_extraction
+
     channels = cli.channel_options(args)
 
     def find_extras(images: Sequence[Path]) -> Sequence[lib.ChannelFiles]:
@@ -104,7 +106,9 @@ def plan_jobs(
         save_labels=masks,
         save_outlines=outlines,
     )
-    jobs, _, _ = lib.plan_jobs(options, find_extras if channels else None, skipped=label_files)
+    jobs, _, _ = lib.plan_jobs(
+        options, find_extras if channels else None, skipped=label_files, advise_on_video=advise_extraction
+    )
     for idx, job in enumerate(jobs):  # Unless the user has named a format, it follows the image.
         path = job.files.outlines
         if path and not outlines.endswith(path.suffix) and lib.is_geotiff(job.image):

@@ -68,8 +68,17 @@ class ImageJob(NamedTuple):
         return self.files.overlay
 
 
+def advise_single_video(video: Path) -> str:
+    """Return the advice for a video that is one of several inputs, or lies in a folder."""
+    return f"{video} is a video; give each video as the only input of a run"
+
+
 def plan_jobs(
-    options: ImageOptions, find_extras: FindExtras | None = None, *, skipped: Collection[Path] = ()
+    options: ImageOptions,
+    find_extras: FindExtras | None = None,
+    *,
+    skipped: Collection[Path] = (),
+    advise_on_video: Callable[[Path], str] = advise_single_video,
 ) -> tuple[list[ImageJob], dict[Path, str], Path | None]:
     """Find the images that the options name, and plan the output files of each.
 
@@ -82,13 +91,13 @@ def plan_jobs(
     images, and neither are the `skipped` files; see `lib.files.places`.
 
     Raises `InputError` if no image is found, or if an output cannot be written, is another file of the run,
-    or would become a frame next to an image with flow.
+    or would become a frame next to an image with flow. If only videos are found, `advise_on_video` words it.
     """
     _real_folder.cache_clear()  # Links may have changed since the last run.
     first = Path(options.image[0])
     is_file = not first.is_dir() and (first.exists() or not glob.has_magic(options.image[0]))
     is_single = len(options.image) == 1 and is_file
-    roots = _find_images(options.image)
+    roots = _find_images(options.image, advise_on_video)
     templates = _output_templates(options, is_single=is_single)
     folders = (
         {}
@@ -221,7 +230,7 @@ def _real_path(path: Path | str) -> str:
 _real_folder = cache(os.path.realpath)
 
 
-def _find_images(given: Sequence[str]) -> dict[Path, Path]:
+def _find_images(given: Sequence[str], advise_on_video: Callable[[Path], str]) -> dict[Path, Path]:
     """Return the images, each with the folder that its name starts below."""
     images: dict[str, tuple[Path, Path]] = {}  # by absolute path: an image given twice is segmented once
     left_out: set[Path] = set()
@@ -242,7 +251,7 @@ def _find_images(given: Sequence[str]) -> dict[Path, Path]:
     found = {file for file, _ in images.values()}
     videos = [file for file in sorted(found | left_out) if file.suffix.lower() in VIDEO_SUFFIXES]
     if videos and found <= {*videos}:
-        raise InputError(f"{videos[0]} is a video; give each video as the only input of a run")
+        raise InputError(advise_on_video(videos[0]))
     if left_out:
         log_left_out(logger, left_out)
     return dict(images.values())

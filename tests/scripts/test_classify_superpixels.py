@@ -496,3 +496,13 @@ def test_objects_have_the_given_scale_a_border_flag_and_the_colors_of_the_overla
     colors = [each["properties"]["classification"]["color"] for each in features]
     assert colors[0] == colors[1] != colors[2]
     assert all(color in overlay for color in colors)  # The legend shows them without a tint.
+
+
+@pytest.mark.parametrize("given", ["others", "others/clip.mp4"])
+def test_a_video_gets_the_advice_to_extract_its_frames(given):
+    image, _, kinds = draw_cells(0)
+    Image.fromarray(image).save("annotated/a.png")
+    Image.fromarray(kinds.astype(np.uint8)).save("annotated/a_mask.png")
+    Path("others/clip.mp4").touch()
+    with pytest.raises(InputError, match="python extract_frames.py others/clip.mp4"):
+        classify_superpixels.main([given, "--data_root", "annotated"])
