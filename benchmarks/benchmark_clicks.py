@@ -21,12 +21,13 @@ import numpy as np
 from PIL import Image
 from skimage.segmentation import random_walker
 
+from benchmarks.frame_flow import estimate_frame_flow
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.davis import read_split
 from lib.preprocessing.network_input import reads_flow
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
-from ssn_superpixels import Segmenter, Superpixels, estimate_flow
+from ssn_superpixels import Segmenter, Superpixels
 
 FRAME = "00012"
 N_CLICKS, TARGET_IOUS = 20, (0.85, 0.90)
@@ -54,15 +55,6 @@ def read_rgb(path: Path, size: Sequence[int] | None) -> Image.Image:
     """Read an image at a size (W, H), by default at its own."""
     with Image.open(path) as image:
         return image.convert("RGB").resize(image.size if size is None else (size[0], size[1]))
-
-
-def estimate_davis_flow(frame_file: Path, frame: Image.Image) -> tuple[np.ndarray | None, np.ndarray | None]:
-    """Return the flow from a DAVIS frame to the next and to the previous one, or None beyond the video."""
-    neighbors = (frame_file.with_stem(f"{int(frame_file.stem) + step:05}") for step in (1, -1))
-    forward, backward = (
-        estimate_flow(frame, read_rgb(file, frame.size)) if file.exists() else None for file in neighbors
-    )
-    return forward, backward
 
 
 def find_click(truth: np.ndarray, mask: np.ndarray) -> Click | None:
@@ -221,7 +213,10 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[list[float]]]:
         truth = read_truth(mask_file, image.size)
         if not truth.any():
             parser.error(f"{mask_file} contains no object")
-        flow = estimate_davis_flow(image_file, image) if with_flow else None
+        flow = None
+        if with_flow:
+            frames = sorted(image_file.parent.glob("[0-9]*.jpg"))
+            flow = estimate_frame_flow(frames, frames.index(image_file), args.weights, image.size[::-1])
         clicks, ious, click_times = click_and_score(segmenter(image, args.nspix, flow=flow), truth)
         results["select"].append(ious)
         times.append(click_times)

@@ -86,7 +86,7 @@ def choose_preset(settings: PipelineSettings) -> str:
     return QUICK if settings.downsampling > 1 else ADAPTIVE
 
 
-def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: str = ADAPTIVE) -> np.ndarray:
+def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: str) -> np.ndarray:
     """Return the flow from one frame (H, W, 3) to the next and back; see `join_directions`."""
     first, second = _to_gray(previous), _to_gray(image_rgb)
     _check_size("the frame", second.shape, first.shape)
@@ -94,7 +94,7 @@ def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: s
 
 
 def estimate_video_flow(
-    name: str, frames: Iterable[np.ndarray], preset: str = "medium", mapper: Mapper = map
+    name: str, frames: Iterable[np.ndarray], preset: str, mapper: Mapper = map
 ) -> Iterator[np.ndarray]:
     """Yield the forward and backward flow of each frame, in the layout of `FlowArchive.read_frame`.
 

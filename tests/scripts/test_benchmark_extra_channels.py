@@ -4,9 +4,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
+import lib
 from benchmarks import benchmark_extra_channels as benchmark
-from helpers import make_quadrants
+from helpers import make_quadrants, translated_frames, write_frames
 from lib.files.weights import shipped_weights
+from lib.preprocessing.flow import check_flow
 from lib.segmenter import Segmenter
 
 pytestmark = pytest.mark.integration
@@ -52,6 +54,16 @@ def test_baseline_of_a_composite_is_its_own_base_model():
 @pytest.mark.parametrize(("options", "split"), [([], "val.txt"), (["--ablations"], "davis_val.txt")])
 def test_ablations_do_not_default_to_the_test_split(tmp_path, monkeypatch, options, split):
     opened = []
-    monkeypatch.setattr(benchmark, "read_davis", lambda root, file: opened.append(file.name) or [])
+    monkeypatch.setattr(benchmark, "read_davis", lambda root, file, weights: opened.append(file.name) or [])
     benchmark.main([f"--davis_root={tmp_path}", *options])
     assert opened == [split]
+
+
+@pytest.mark.parametrize("model", ["fast_flow", "small_composite"])
+def test_the_flow_is_that_of_inference(tmp_path, model):
+    files, weights = write_frames(tmp_path / "clip", translated_frames(3, 1, 2)), shipped_weights(model)
+    settings = lib.choose_flow_settings(lib.load_model(weights).model)
+    for idx, inferred in enumerate(lib.flows_of_images(files, settings)):
+        sample = benchmark.read_frame("clip", files, idx, None, weights)
+        shape = sample.image_rgb.shape[:2]
+        np.testing.assert_array_equal(check_flow(sample.flow, shape), inferred.read(shape))

@@ -4,6 +4,7 @@ import csv
 import json
 import re
 import weakref
+from dataclasses import replace
 
 import h5py
 import numpy as np
@@ -12,11 +13,12 @@ from PIL import Image
 
 import eval_base_model
 import eval_optflow_composite_model
-from helpers import fails_with, make_quadrants
+from helpers import fails_with, make_quadrants, translated_frames
 from lib.datasets.base import SegmentedImage
 from lib.datasets.davis import DAVISDataset
 from lib.evaluation.methods import NetworkMethod, Setting
 from lib.evaluation.whole_videos import VideoMethod, in_videos, score_videos
+from lib.optflow.estimation import QUICK, estimate_flow_between
 from lib.segmenter import Segmenter
 
 VIDEOS = ("car", "dogs")
@@ -122,6 +124,8 @@ def test_frames_are_released_as_the_video_goes_on():
     frames, n_held = [], []
 
     class Video:
+        extras = ()
+
         def __len__(self):
             return 6
 
@@ -134,7 +138,7 @@ def test_frames_are_released_as_the_video_goes_on():
         n_held.append(sum(frame() is not None for frame in frames))
         return image.annotations[0]
 
-    method = VideoMethod("count", {}, (None,), lambda video, setting: label, needs_flow=True)
+    method = VideoMethod("count", {}, (None,), lambda video, setting: label, flow_preset="quick")
     list(score_videos([method], Video(), [4], title="Set"))
     assert max(n_held) <= 3
 
@@ -160,3 +164,18 @@ def test_bad_options(argv, davis_root, tmp_path, capsys, more, expected):
         file["labels"] = first
     argv = [*argv, *(option.format(**names) for option in more)]
     assert re.search(expected.format(**names), fails_with(eval_base_model.main, argv, capsys))
+
+
+def test_tracking_gets_the_flow_of_inference():
+    class Video(list):
+        extras = ()
+
+    def label(image, step):
+        steps.append(step)
+        return image.annotations[0]
+
+    frames, steps = translated_frames(2, 1, 2), []
+    video = Video(SegmentedImage("car/0", frame, [np.tri(*frame.shape[:2], dtype=int)]) for frame in frames)
+    _, tracked = in_videos(NetworkMethod("fast", Segmenter.from_checkpoint("fast")), [24])
+    list(score_videos([replace(tracked, start=lambda video, setting: label)], video, [24], title="Set"))
+    np.testing.assert_array_equal(steps[1], estimate_flow_between(*frames, QUICK))
