@@ -64,7 +64,8 @@ class SuperpixelLayer(nn.Module):
             raise InputError("the model has no network to train; use `slic` to cluster your own features")
         with torch.device("cpu"):  # On the meta device, each copied weight would cause a warning.
             model = source.without_contours()
-        self.model = model.to(torch.get_default_device())
+        # In PyTorch 2.6, `get_default_device` ignores a surrounding `with torch.device(...)`.
+        self.model = model.to(torch.empty(0).device)
         self.scales = loaded.scales
         # The detector is only kept for `save_checkpoint`, so it is neither a parameter nor a buffer.
         stored = source.state_dict().items()

@@ -12,6 +12,7 @@ from scipy.ndimage import gaussian_filter
 from skimage.data import chelsea
 from torch.utils._pytree import tree_leaves, tree_map
 
+from helpers import NEEDS_FULL_GRAPH
 from lib.build_models import build_adapted_model
 from lib.files.images import accept_image
 from lib.files.weights import read_checkpoint
@@ -124,6 +125,7 @@ def test_a_copy_saves_the_source_with_its_own_weights(layer, tmp_path, name):
 
 
 @pytest.mark.integration
+@NEEDS_FULL_GRAPH
 def test_the_layer_compiles_to_one_graph(layer):
     compiled = torch.compile(copy.deepcopy(layer).train(), backend="aot_eager", fullgraph=True)
     for each in (layer.train(), compiled):
