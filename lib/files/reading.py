@@ -99,7 +99,7 @@ def named_errors(path: Path, kind: str) -> Iterator[None]:
 def advise_extraction(video: Path) -> str:
     """Return the advice for a video file that is given instead of its frames."""
     command = shlex.join(["python", "extract_frames.py", str(video)])
-    return f"{video.name} is a video, but its frames are needed as images; extract them: {command}"
+    return f"{video.name} is a video, but images or folders of frames are needed; extract them: {command}"
 
 
 def is_tiff(path: Path) -> bool:

@@ -113,7 +113,7 @@ def _name_axes(series: "TiffPageSeries", largest: "TiffPageSeries", *, is_alone:
         axes = "YXT" if axes == "QYX" and is_alone else axes.replace("QYX", "YXC")
     elif is_planar_array and (is_alone or "S" not in largest.axes):
         axes = "TYX"
-    elif axes == "CYXS" or (axes == "CYX" and (is_alone or len(largest) > _MAX_CHANNELS)):
+    elif axes == "CYXS" or (axes == "CYX" and (is_alone or largest.sizes.get("channel", 1) > _MAX_CHANNELS)):
         axes = axes.replace("C", "T")
     if axes != stated:
         text = "%s has the axes %s, which are read as %s; if that is wrong, save it with a time axis"
