@@ -93,7 +93,8 @@ def _find_parts(tiff: "TiffFile") -> "list[tuple[TiffPageSeries, dict[str, int]]
 
 def _has_frame_per_page(series: "TiffPageSeries", sizes: dict[str, int]) -> bool:
     page = series.keyframe
-    return "".join(sizes).removeprefix("T") == page.axes.replace("S", "C")
+    has_same_axes = "".join(sizes).removeprefix("T") == page.axes.replace("S", "C")
+    return has_same_axes and series.size == sizes.get("T", 1) * page.size
 
 
 def _name_axes(series: "TiffPageSeries", largest: "TiffPageSeries", *, is_alone: bool) -> dict[str, int]:

@@ -89,6 +89,7 @@ for name in sys.argv[1:]:
     [
         (GRAY[..., None], {}),
         (GRAY[:, None], {}),
+        (GRAY[:, :, None], {"metadata": {"axes": "TYCX"}}),  # Each row is a page.
         (GRAY, {"imagej": True}),
         (GRAY, {"imagej": True, "truncate": True, "metadata": {"axes": "ZYX"}}),
         (GRAY, {"ome": True, "bigtiff": True, "metadata": {"axes": "ZYX"}}),
