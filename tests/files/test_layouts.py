@@ -1,0 +1,81 @@
+"""The pairs that users get for the layouts in layouts.txt."""
+
+import json
+import os
+import re
+from collections import defaultdict
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import lib
+from lib.datasets.constraints import find_known_in_frames
+from lib.runtime.errors import InputError
+
+LINES = Path(__file__).with_name("layouts.txt").read_text(encoding="utf-8")
+LAYOUTS = {title: rest for title, *rest in re.findall(r"(?m)^(\w.*?): (.*)\n((?:  .*\n)+)", LINES)}
+
+
+def expand(line):
+    """Yield a line once for each value of its lists."""
+    lists = [each.split(",") for each in re.findall(r"\[(.*?)\]", line)] or [[""]]
+    for values in zip(*lists, strict=True):
+        yield re.sub(r"\[.*?\]", "{}", line).format(*values).replace("#", values[0])
+
+
+def write_files(names):
+    pixels = np.zeros((16, 24), np.uint8)
+    pixels[:, :8] = 255
+    entries = defaultdict(list)
+    for name in dict.fromkeys(names):
+        file, _, entry = name.partition(":")
+        Path(file).parent.mkdir(parents=True, exist_ok=True)
+        if entry:
+            entries[file].append(entry)
+        elif file.endswith(".npy"):
+            np.save(file, np.zeros((16, 24, 2), np.float32))
+        else:
+            Image.fromarray(pixels).save(file)
+    for file, listed in entries.items():
+        images = [{"id": name, "file_name": name} for name in listed]
+        shapes = [{"image_id": name, "segmentation": [[2, 2, 9, 2, 9, 9]]} for name in listed]
+        Path(file).write_text(json.dumps({"images": images, "annotations": shapes}))
+
+
+def find_pairs(task, given, *sources):
+    """Return the files of each image that has some."""
+    if task in ("images", "videos"):
+        dataset = lib.FolderDataset(
+            Path(given), label_places=sources, flow_paths=[] if task == "videos" else None
+        )
+        images, files = dataset.image_files, dataset.label_files
+    elif task == "within":
+        images = sorted(Path(given).iterdir())
+        known = find_known_in_frames(sources, Path(given), len(images), parameter="within")
+        files = [[label.file for label in labels] for labels in known]
+    elif task == "extra":
+        images = sorted(Path().glob(given))
+        files = [extra.files for extra in lib.find_channels(images, sources)]
+    else:
+        images = sorted(Path().glob(given))
+        flows = lib.flows_of_images(images, lib.FlowSettings(paths=[*map(Path, sources)], preset="medium"))
+        files = [flow.files[-1:] for flow in flows]  # The file before it is inverted for the backward flow.
+    return {
+        str(image): sorted(map(os.path.relpath, own)) for image, own in zip(images, files, strict=True) if own
+    }
+
+
+@pytest.mark.parametrize(("command", "listing"), LAYOUTS.values(), ids=LAYOUTS)
+def test_layout(tmp_path, monkeypatch, command, listing):
+    monkeypatch.chdir(tmp_path)
+    listing, _, error = listing.partition("!")
+    lines = [each.split() for line in listing.splitlines() for each in expand(line)]
+    write_files(name for line in lines for name in line if name != "=")
+    if error:
+        with pytest.raises(InputError, match=error.strip()):
+            find_pairs(*command.split())
+    else:
+        expected = {line[0]: [name.partition(":")[0] for name in line[2:]] for line in lines if "=" in line}
+        assert find_pairs(*command.split()) == expected
