@@ -10,9 +10,9 @@ import yaml
 
 from lib.annotations.label_maps import color_key
 from lib.annotations.stored_labels import Key
-from lib.files.kinds import IMAGE_WORDS
+from lib.files.kinds import IMAGE_WORDS, PARTS
 from lib.files.listing import list_visible
-from lib.files.places import PARTS, UNPACKED
+from lib.files.places import UNPACKED
 from lib.files.reading import named_errors
 from lib.files.text import read_text
 from lib.runtime.errors import InputError

@@ -1,103 +1,86 @@
-"""Pair labels with frames by their numbers, and detect numbers that are shifted."""
+"""Detect labels whose numbers are shifted against those of their images, or can be read in two ways."""
 
+import os
 import re
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from os.path import basename
 from pathlib import Path
 
 import numpy as np
 
-from lib.files.kinds import CHANNEL_WORD
+from lib.files.kinds import Words, spell
+from lib.files.listing import NAME
 from lib.files.numbering import counter_of
-from lib.files.pairing import Pairing, Rule, find_closest, log_first_pair, pair_numbers
-from lib.files.places import Claim, ask_to_choose, pair
-from lib.files.sequences import FrameSequence, find_videos, videos_of
+from lib.files.pairing import ANNOTATION_NUMBER, Match, group_claims, match_sequences
+from lib.files.places import Claim, folder_of, for_all_scenes
+from lib.files.scenes import are_other_splits
+from lib.files.sequences import find_videos
 from lib.runtime.errors import InputError
 
-_ANNOTATION_NUMBER = re.compile(r"(?<=\d)\.\d\Z")  # as in 0007.0.png
 
+def describe_shift(
+    images: Collection[Path], claims: Sequence[Claim], pairs: Mapping[Path, Match]
+) -> str | None:
+    """Describe labels that would fit their images better with other numbers; None if there are none.
 
-def pair_labels(
-    images: Collection[Path], claims: Sequence[Claim], *, is_truth: bool = False
-) -> dict[Path, list[Claim]]:
-    """Return the claims of each image that has some: by name, and else by frame number within its video.
-
-    If the labels serve as ground truth, the first pair by number is logged, and numbers that are shifted
-    against those of the frames raise `InputError`. Entries without any shape help to reveal a shift.
+    Entries without any shape help to reveal a shift.
     """
-    paired = pair(images, claims)
-    image_of = {claim: image for image, own in paired.items() for claim in own}
-    claims_of = defaultdict(list)  # The keys are the names of the labels, as if each was a file.
-    for claim in claims if len(image_of) < len(claims) else ():
-        path = claim.photo_paths[0] if claim.photo_paths else claim.path
-        claims_of[Path(_ANNOTATION_NUMBER.sub("", path) + ".png")].append(claim)
-    frame_of = {name: image_of[own[0]] for name, own in claims_of.items() if own[0] in image_of}
-    videos = videos_of(images, [claim.content.file for claim in claims]) if claims_of else {}
-
-    by_number: dict[Path, list[Claim]] = defaultdict(list)
-    for labels, video in _find_videos_of_labels(find_videos(claims_of), videos, frame_of):
-        if is_truth:
-            _check_shift(labels, video, frame_of, claims_of[labels.frames[0]][0].content.file)
-        if paired.keys().isdisjoint(video.frames):
-            for frame, name in zip(video.frames, pair_numbers(video.frames, labels.frames), strict=True):
-                by_number[frame] += claims_of[name] if name else []
-    found = {image: by_number[image] for image in images if by_number[image]}
-    for image, own in found.items() if is_truth else ():
-        files = [claim.content.file for claim in own if claim.place == own[0].place]
-        # The masks of several objects share their folder or their name. Other files are alternatives.
-        if len({file.parent for file in files}) > 1 and len({file.stem for file in files}) > 1:
-            raise ask_to_choose(image, [[file] for file in files], images, "label_places")
-    if is_truth:
-        log_first_pair(list(found), Pairing([own[0].content.file for own in found.values()], Rule.NUMBER))
-    return paired | found
+    images_of = {claim: [image] for image, match in pairs.items() for claim in match.claims}
+    if len(images_of) == len(claims):
+        return None
+    endings = {ANNOTATION_NUMBER}  # What follows the frame number, such as _obj1, must not divide a sequence.
+    for claim, (image,) in images_of.items():
+        numbers = r"\D+".join(f"0*{int(number)}" for number in re.findall(r"\d+", image.stem))
+        if numbers and (found := re.fullmatch(rf"\D*{numbers}(\D.*)", basename(claim.name))):
+            endings.add(re.escape(found[1]))
+    groups = group_claims(claims, "|".join(endings))
+    videos = [video for video in find_videos(images) if video.is_numbered]
+    for labels, video in match_sequences(videos, groups, images_of, is_strict=True):
+        own, frames = counter_of(labels.frames, with_ticks=True), counter_of(video.frames, with_ticks=True)
+        is_used = all(any(claim in images_of for claim in groups[name]) for name in labels.frames)
+        if is_used or are_other_splits(folder_of(video.frames[0]), str(labels.folder)):
+            continue
+        if own and frames and _is_shifted(own, frames):
+            found_text = f"as in {groups[labels.frames[0]][0].file}, are numbered from {own[0]} to {own[-1]}"
+            expected = f"the images {video.folder / video.pattern} from {frames[0]} to {frames[-1]}"
+            return f"the annotations, {found_text}, but {expected}, so they seem to be shifted"
+    return None
 
 
-def _find_videos_of_labels(
-    sequences: Sequence[FrameSequence], videos: dict[Path, FrameSequence], frame_of: dict[Path, Path]
-) -> Iterator[tuple[FrameSequence, FrameSequence]]:
-    """Yield the sequences of labels that lack a frame of the same name, each with its video."""
-    for labels in sequences:
-        frames = [frame_of[name] for name in labels.frames if name in frame_of]
-        if 0 < len(frames) < len(labels.frames):
-            yield labels, videos[frames[0]]
-    if not any(frame_of.keys().isdisjoint(labels.frames) for labels in sequences):
-        return
-    candidates = [video for video in dict.fromkeys(videos.values()) if len(video.frames) > 1]
-    # Depth maps next to the frames are not annotated, unless the labels are named after them too.
-    named = {word for each in sequences for word in CHANNEL_WORD.findall(str(each.folder / each.pattern))}
-    colors = [each for each in candidates if named.issuperset(CHANNEL_WORD.findall(each.folder.name))]
-    has_colors = {each.folder for each in colors if not CHANNEL_WORD.search(each.pattern)}
-    candidates = [
-        each
-        for each in colors or candidates
-        if each.folder not in has_colors or not CHANNEL_WORD.search(each.pattern)
-    ]
-    for video, closest in zip(candidates, find_closest(candidates, sequences), strict=True):
-        known = _numbers_in(*video.frames[0].absolute().parent.parts[-3:], video.pattern)
-        for labels in closest:
-            # A further number that the video lacks may be that of another video, or the true frame number.
-            if _numbers_in(labels.pattern) <= known and frame_of.keys().isdisjoint(labels.frames):
-                yield labels, video
+def _is_shifted(labels: list[int], frames: list[int]) -> bool:
+    is_early = labels[0] == 0 and frames[0] == 1 and labels[-1] < frames[-1]
+    is_late = labels[0] > 0 == frames[0] and labels[-1] == frames[-1] + 1
+    if len(labels) == len(frames) > 1 and labels != frames:
+        is_counted_again = labels[0] <= 1 and max(np.diff(labels)) == 1
+        if is_counted_again or np.ptp(np.subtract(labels, frames)) == 0:
+            return True
+    return is_early or is_late
 
 
-def _numbers_in(*names: str) -> set[int]:
-    return {int(number) for name in names for number in re.findall(r"\d+", name)}
+def reject_two_readings(images: Collection[Path], pairs: Mapping[Path, Match], parameter: str) -> None:
+    """Raise `InputError` if either number in names such as mask_1_3.png may be that of the image.
 
-
-def _check_shift(labels: FrameSequence, video: FrameSequence, paired: Collection[Path], file: Path) -> None:
-    """Raise `InputError` if labels would fit the frames of a video better with other numbers."""
-    numbers, frames = counter_of(labels.frames, with_ticks=True), counter_of(video.frames, with_ticks=True)
-    if not numbers or not frames or numbers == frames:
-        return
-    is_early = numbers[0] == 0 and frames[0] == 1 and numbers[-1] < frames[-1]
-    is_late = numbers[0] > 0 == frames[0] and numbers[-1] == frames[-1] + 1
-    is_complete = len(numbers) == len(frames) > 1
-    is_renumbered = is_complete and (np.ptp(np.subtract(numbers, frames)) == 0 or max(np.diff(numbers)) == 1)
-    lacks_first, lacks_last = (labels.frames[idx] not in paired for idx in (0, -1))
-    if (is_early and lacks_first) or (is_late and lacks_last) or is_renumbered:
-        found = f"the annotations, as in {file}, are numbered from {numbers[0]} to {numbers[-1]}"
-        expected = f"the frames {video.folder / video.pattern} from {frames[0]} to {frames[-1]}"
-        raise InputError(
-            f"{found}, but {expected}, so they seem to be shifted; extract_frames.py numbers frames from 0, "
-            "as CVAT and SAM 2 do; if equal numbers belong together, delete the annotations without a frame"
-        )
+    The second number is that of an object if it counts from 0 or 1, or has fewer values than the first.
+    """
+    image_of = {(image.parent, spell(image.stem)): image for image in images}
+    doubtful: dict[Path, dict[Words, Path]] = defaultdict(dict)  # by the folder of the images
+    for image, match in pairs.items():
+        for file in (claim.file for claim in match.claims if not claim.image_paths):
+            words = spell(file.stem)
+            if len(words) == 2 and "".join(words).isdecimal() and words[:1] == spell(image.stem):
+                doubtful[image.parent][words] = file
+    n_images = Counter(image.parent for image in images)
+    for folder, files in doubtful.items():
+        firsts, seconds = (set(column) for column in zip(*files, strict=True))
+        is_counted = max(map(int, seconds)) <= len(seconds) < n_images[folder]
+        are_objects = is_counted or len(seconds) < len(firsts) or seconds == firsts
+        if not are_objects and all((folder, (number,)) in image_of for number in seconds):
+            words = next(words for words in files if words[0] != words[1])
+            image, other = (image_of[folder, (number,)] for number in words)
+            start, middle, end = re.split(r"\d+", files[words].name, maxsplit=2)
+            start = for_all_scenes(str(files[words].absolute().parent), image, images) + os.sep + start
+            patterns = f"{start}{NAME}{middle}*{end}", f"{start}*{middle}{NAME}{end}"
+            choices = ", or ".join(f"`{parameter}` {shlex.quote(pattern)}" for pattern in patterns)
+            raise InputError(f"{files[words]} may belong to {image.name} or {other.name}; choose: {choices}")

@@ -53,10 +53,15 @@ def _find_video_names(image_like: Collection[Path], annotation_files: Collection
     listed = (path for label in drawn if isinstance(label, DrawnImage) for path in label.images)
     annotated = {(path.parent.name, path.stem) for path in listed}
     frames = [*filter(None, find_label_maps(doubtful).values())]
-    frames += [
-        file for file in doubtful if (file.parent.name, file.stem) in annotated or _is_in_images(file.parent)
-    ]
-    frames += [file for file in doubtful if file.suffix.lower() in LOSSY_SUFFIXES]
+    frames += [file for file in doubtful if (file.parent.name, file.stem) in annotated]
+    # A folder such as binary_masks, or one next to `frames`, holds labels in any format and at any place.
+    with_frames = {file.parent.parent for file in image_like if FRAME_WORD.fullmatch(file.parent.name)}
+    for file in doubtful:
+        holds_labels = (
+            file.parent.name.lower().endswith(("masks", "labels")) or file.parent.parent in with_frames
+        )
+        if not holds_labels and (_is_in_images(file.parent) or file.suffix.lower() in LOSSY_SUFFIXES):
+            frames.append(file)
     return {file.parent.name for file in frames}
 
 

@@ -15,7 +15,8 @@ from lib.annotations.vector_files import VECTOR_SUFFIXES
 from lib.files.images import is_image
 from lib.files.kinds import LABEL_WORD
 from lib.files.listing import NAME, list_visible
-from lib.files.places import claim_files, folder_of, pair
+from lib.files.pairing import pair_files
+from lib.files.places import claim_files, folder_of, list_files
 
 logger = logging.getLogger(__name__)
 
@@ -39,19 +40,21 @@ def describe_unreadable(
     images lack ground truth, a file such as RoiSet.zip counts too, although its name matches no image.
     """
     if sources:
-        claims = [claim for source in sources for claim in claim_files(images, source)]
+        claims = [
+            claim for source in sources for claim in claim_files(images, source, list_files(images, source))
+        ]
     else:
-        claims = list(claim_files(images, "", files))
-    claims = [claim for claim in claims if not _is_image_or_sidecar(claim.content)]
-    paired = pair(images, claims)
+        claims = claim_files(images, "", files)
+    claims = [claim for claim in claims if not _is_image_or_sidecar(claim.file)]
+    paired = pair_files(images, claims)
     shared = []
     if len(lacking) == len(images):
-        shared = [claim for claim in claims if _suggests_labels(claim.content)]
+        shared = [claim for claim in claims if _suggests_labels(claim.file)]
     is_unreadable, problems = cache(_is_unreadable), {}
     for image in lacking:
-        for claim in paired.get(image, shared):
-            if is_unreadable(claim.content):
-                problems[image] = f"{claim.content} {_find_reason(claim.content, is_named=bool(sources))}"
+        for claim in paired[image].claims if image in paired else shared:
+            if is_unreadable(claim.file):
+                problems[image] = f"{claim.file} {_find_reason(claim.file, is_named=bool(sources))}"
                 break
     return problems
 

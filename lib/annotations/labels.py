@@ -24,15 +24,16 @@ from lib.annotations.annotation_files import (
     lay_on_top,
     read_annotations,
 )
-from lib.annotations.frame_numbers import pair_labels
+from lib.annotations.frame_numbers import describe_shift, reject_two_readings
 from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_pickled, own_folders, read_label_map
 from lib.annotations.meaning import Decision, Label, Labelled
 from lib.annotations.vector_files import VECTOR_SUFFIXES, VectorFile
 from lib.files.gdal import is_geotiff
 from lib.files.images import is_image, read_stored
-from lib.files.kinds import IMAGE_WORDS, LABEL_WORD, without_kinds
+from lib.files.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD, without_kinds
 from lib.files.listing import NAME, list_below
 from lib.files.marks import SOFTWARE, mark_of, read_mark
+from lib.files.pairing import Match, Rule, log_pairs, pair_files
 from lib.files.places import (
     NUMBER,
     UNPACKED,
@@ -41,9 +42,10 @@ from lib.files.places import (
     claim_files,
     folder_of,
     is_pattern,
-    pair,
+    list_files,
 )
 from lib.files.reading import named_errors
+from lib.files.sequences import list_other_images
 from lib.files.text import read_text
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, count_text, missing_path
@@ -62,12 +64,18 @@ _OUTLINES_START = re.compile(
 
 
 def find_labels(
-    images: Collection[Path], places: Iterable[str], *, is_truth: bool = False, parameter: str = LABEL_PLACES
+    images: Collection[Path],
+    places: Iterable[str],
+    *,
+    is_truth: bool = False,
+    are_frames: bool = False,
+    parameter: str = LABEL_PLACES,
 ) -> Labelled:
-    """Return the labels of each image that has some in the given sources; see `lib.files.places`.
+    """Return the labels of each image that has some in the given sources; see `lib.files.pairing`.
 
     With `is_truth`, the labels serve as ground truth for training or evaluation, so unedited superpixels that
-    this program wrote are skipped. Without it, they are accepted, for example as mask constraints.
+    this program wrote are skipped. Without it, they are accepted, for example as mask constraints. If the
+    images `are_frames` of videos, shifted ground truth is an error, and constraints may go by position.
 
     Raises `InputError` if a source does not exist or cannot be read, or if several of its files match one
     image. In the last case, the message lists the value of `parameter` that selects each file.
@@ -76,9 +84,9 @@ def find_labels(
     for place in places:
         path = Path(place.removesuffix(f"/{NAME}"))
         if is_pattern(str(path)):
-            for claim in claim_files(images, place):
-                labels = read_files([claim.content], is_truth=is_truth, strict=len(images) == 1)
-                claims += [replace(claim, content=label, place=place) for label in labels]
+            for claim in claim_files(images, place, list_files(images, place)):
+                labels = read_files([claim.file], is_truth=is_truth, strict=len(images) == 1)
+                claims += [replace(claim, content=label) for label in labels]
         elif path.is_file() and not _is_supported(path):
             formats = ", ".join((*DRAWN_SUFFIXES, *VECTOR_SUFFIXES))
             text = f"{place}: this file format is not supported; give a label image, .npy, .zip, {formats}"
@@ -89,14 +97,14 @@ def find_labels(
         else:
             text = f"{place}: {missing_path(place, 'file or folder of labels')}"
             raise InputError(text, parameter=parameter)
-    found = _assign_labels(images, claims, is_truth=is_truth, parameter=parameter)
+    found = _assign_labels(images, claims, is_truth=is_truth, are_frames=are_frames, parameter=parameter)
     return {
         image: [replace(each, is_named=is_truth) if isinstance(each, LabelMapFile) else each for each in own]
         for image, own in found.items()
     }
 
 
-def find_labels_near(images: Collection[Path], files: Iterable[Path]) -> Labelled:
+def find_labels_near(images: Collection[Path], files: Iterable[Path], *, are_frames: bool) -> Labelled:
     """Search `files` for the ground truth of images, if the user has named no source.
 
     Files next to the images are tried first, then files in other folders, and zip files last. GeoJSON files
@@ -114,14 +122,14 @@ def find_labels_near(images: Collection[Path], files: Iterable[Path]) -> Labelle
     claims: list[Claim] = []
     for part, n_enough in zip(parts, (len(images), 1, 1), strict=True):
         claims += _make_claims(read_files(part, is_truth=True), images)
-        if len(pair(images, filter(_has_content, claims))) >= n_enough:
+        paired = pair_files(images, list(filter(_has_content, claims)))
+        if len(paired) >= n_enough:
             break
-    paired = pair(images, filter(_has_content, claims))
     vector_files = [VectorFile(file) for file in polygons if not is_unedited_output(file)]
-    for image, image_claims in pair(images, _make_claims(vector_files, images)).items():
+    for image, match in pair_files(images, _make_claims(vector_files, images)).items():
         if image not in paired:
-            claims += image_claims
-    return _assign_labels(images, claims, is_truth=True, parameter=LABEL_PLACES)
+            claims += match.claims
+    return _assign_labels(images, claims, is_truth=True, are_frames=are_frames, parameter=LABEL_PLACES)
 
 
 def find_label_maps(
@@ -156,16 +164,16 @@ def find_label_maps(
     images = set(image_like) - maps.keys() - set(named)
     claims = _make_claims([*map(LabelMapFile, [*maps, *named])], images)
     # The number of gt0001.png is enough to find its frame, but face_mask_0001.png may be a frame itself.
-    plain = [claim for claim in claims if without_kinds(basename(claim.path)).isdecimal()]
-    for paired in (pair_labels(images, plain), pair(images, claims)):
-        maps |= {claim.content.file: image for image, own in paired.items() for claim in own}
+    for image, (own, rule) in pair_files(images, claims).items():
+        files = [claim.file for claim in own]
+        maps |= {file: image for file in files if rule is Rule.NAME or without_kinds(file.stem).isdecimal()}
     return maps
 
 
 def _make_claims(
     labels: Collection[Label], images: Collection[Path], *, place: str = "", is_file: bool = False
 ) -> list[Claim]:
-    """Return a `Claim` for each label, with the paths from which `pair` finds its image.
+    """Return a `Claim` for each label, with the paths from which `pair_files` finds its image.
 
     The images themselves are never labels. If the source `is_file` and holds a single label, that label
     belongs to the only image, whatever its name. A single vector file belongs to all GeoTIFF images.
@@ -173,7 +181,6 @@ def _make_claims(
     known = {abspath(image) for image in images}
     claims = []
     for label in labels:
-        path = _path_without_suffix(label.file)
         named_images = [*label.images] if isinstance(label, DrawnImage) else []
         # The images that train.json names are searched in a folder `train`.
         if named_images and label.file in named_images[0].parents:
@@ -184,9 +191,9 @@ def _make_claims(
             is_vector = isinstance(label, VectorFile)
             owners = [image for image in images if len(images) == 1 or (is_vector and is_geotiff(image))]
             if owners:
-                return [Claim(label, path, [_path_without_suffix(image)], place) for image in owners]
+                return [Claim(label.file, place, [_path_without_suffix(image)], label) for image in owners]
         if abspath(label.file) not in known:
-            claims.append(Claim(label, path, [*map(_path_without_suffix, named_images)], place))
+            claims.append(Claim(label.file, place, [*map(_path_without_suffix, named_images)], label))
     return claims
 
 
@@ -199,8 +206,29 @@ def _path_without_suffix(file: Path) -> str:
     return join(folder_of(file), file.stem)
 
 
+def _pair_labels(
+    images: Collection[Path], claims: Sequence[Claim], *, is_truth: bool, are_frames: bool, parameter: str
+) -> dict[Path, Match]:
+    """Pair images with labels, and check their numbers."""
+    known = [*images, *list_other_images(images, {claim.file for claim in claims})]
+    pairs = pair_files(known, claims, by_order=are_frames and not is_truth)
+    reject_two_readings(known, pairs, parameter)
+    if is_truth and (shift := describe_shift(known, claims, pairs)):
+        if are_frames:
+            raise InputError(
+                f"{shift}; extract_frames.py numbers frames from 0, as CVAT and SAM 2 do; if equal numbers "
+                "belong together, delete the annotations without a frame"
+            )
+        logger.warning("%s; equal numbers are paired", shift)
+    if are_frames:  # Of visible/1.png and thermal/1.png, the first is the frame.
+        channels = {image for image in pairs if CHANNEL_WORD.search(image.parent.name)}
+        taken = {pairs[image].claims[0] for image in pairs.keys() - channels}
+        images = [image for image in images if image not in channels or pairs[image].claims[0] not in taken]
+    return {image: pairs[image] for image in images if image in pairs}
+
+
 def _assign_labels(
-    images: Collection[Path], claims: Sequence[Claim], *, is_truth: bool, parameter: str
+    images: Collection[Path], claims: Sequence[Claim], *, is_truth: bool, are_frames: bool, parameter: str
 ) -> Labelled:
     """Return the labels of each image, and log where they are. Labels of several sources are combined."""
     parent = os.path.commonpath([folder_of(image) for image in images])
@@ -210,7 +238,8 @@ def _assign_labels(
     has_other_forms = False
     # This holds the format and the location of each file, for the log.
     described: dict[Path, tuple[str, str]] = {}
-    for image, listed in pair_labels(images, claims, is_truth=is_truth).items():
+    pairs = _pair_labels(images, claims, is_truth=is_truth, are_frames=are_frames, parameter=parameter)
+    for image, (listed, rule) in pairs.items():
         if not (image_claims := list(filter(_has_content, listed))):
             continue
         matched.update(image_claims)
@@ -220,7 +249,7 @@ def _assign_labels(
         has_other_forms |= len(set(priorities.values())) > 1
         image_claims = [claim for claim in image_claims if priorities[claim] == min(priorities.values())]
         image_claims.sort(key=lambda claim: (claim.place, len(claim.content.file.stem), claim.content.file))
-        found[image] = [claim.content for claim in image_claims]
+        found[image], pairs[image] = [claim.content for claim in image_claims], Match(image_claims, rule)
         files = {label.file for label in found[image]}
         has_several_formats = len({claim.path for claim in image_claims}) < len(files)
         sources = defaultdict(list)  # Files of the same format and folder are parts of one annotation.
@@ -236,17 +265,21 @@ def _assign_labels(
             raise ask_to_choose(image, sources.values(), images, parameter)
         # The other images have the same kinds of files, so only the first one is checked.
         is_first = len(found) == 1 and parameter in (LABEL_PLACES, "within")
-        if is_first and any(map(_are_alternatives, sources.values())):
+        # By number, the masks of several objects must share their folder or their name.
+        n_folders, n_names = len({file.parent for file in files}), len({file.stem for file in files})
+        is_mixed = rule is Rule.NUMBER and len(sources) == 1 and min(n_folders, n_names) > 1
+        if is_mixed or (is_first and any(map(_are_alternatives, sources.values()))):
             raise ask_to_choose(image, [[label.file] for label in found[image]], images, parameter)
     if found:
         counts = Counter(described.values())
         texts = (f"{count} {kind}{'s' * (count > 1)} {where}" for (kind, where), count in counts.items())
         others = f"; `{parameter}` selects the other forms of this export" if has_other_forms else ""
         logger.info("labels: %s%s", ", ".join(texts), others)
+        log_pairs({image: pairs[image] for image in found})
     unmatched = [claim for claim in claims if claim not in matched and _has_content(claim)]
     if unmatched and is_truth:
         first, count = unmatched[0], count_text(len(unmatched), "annotation")
-        entry = f"{basename(first.photo_paths[0])} in " if first.photo_paths else ""
+        entry = f"{basename(first.image_paths[0])} in " if first.image_paths else ""
         text = "skipped %s without a matching image, such as %s%s; rename them, or select them with `%s`"
         logger.warning(text, count, entry, first.content.file, parameter)
     return found

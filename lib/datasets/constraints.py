@@ -1,23 +1,19 @@
 """What people know of images before these are segmented: objects, and places that matter."""
 
 import logging
-import re
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from lib.annotations.label_maps import LabelMapFile
-from lib.annotations.labels import Label, Labelled, find_labels, join_objects, read_labels
+from lib.annotations.labels import LABEL_PLACES, Label, Labelled, find_labels, join_objects, read_labels
 from lib.annotations.meaning import Decision, warn_of_skipped_shapes
 from lib.annotations.vector_files import VectorFile
 from lib.datasets.davis import is_void
-from lib.files.images import is_image, lay_over, read_brightness, read_mask
-from lib.files.listing import list_visible
-from lib.files.numbering import in_order, numbers_of
-from lib.files.places import NUMBER, describe_lacking
-from lib.files.sequences import list_in_order
+from lib.files.images import lay_over, read_brightness, read_mask
+from lib.files.places import describe_lacking
+from lib.files.sequences import list_in_order, name_frames
 from lib.files.values import read_values
 from lib.files.videos import FRAME_SUFFIXES
 from lib.postprocessing.connectivity import fill_from_neighbors
@@ -28,9 +24,11 @@ from lib.runtime.notices import log_once
 logger = logging.getLogger(__name__)
 
 
-def find_known(images: Collection[Path], places: Sequence[str], *, parameter: str) -> Labelled:
+def find_known(
+    images: Collection[Path], places: Sequence[str], *, parameter: str, are_frames: bool = False
+) -> Labelled:
     """Find the labels of images in places, see `lib.files.places`; some images may have none, but not all."""
-    found = find_labels(images, places, parameter=parameter)
+    found = find_labels(images, places, are_frames=are_frames, parameter=parameter)
     warn_of_skipped_shapes(found)
     if len(found) < len(images):
         kinds = {"within": "objects", "focus": "maps", "mask": "masks"}
@@ -48,36 +46,31 @@ def find_known(images: Collection[Path], places: Sequence[str], *, parameter: st
 def find_known_in_frames(
     places: Sequence[str], video: Path, n_frames: int, every: int = 1, *, parameter: str
 ) -> list[list[Label]]:
-    """Find the labels of the frames of a video, of which one of `every` is read.
+    """Find the mask constraints of the `n_frames` that are read from a video, which are one of `every`."""
+    frames = _list_frames(video, n_frames, every)
+    found = [find_known(frames, [place], parameter=parameter, are_frames=True) for place in places]
+    return [[label for labels in found for label in labels.get(frame, ())] for frame in frames]
 
-    A folder with maps for all frames has them in the order of their numbers; files with equal numbers are
-    objects of one frame. Other labels are those of the frames in a folder, by their names.
+
+def find_frame_labels(places: Sequence[str], video: Path, n_frames: int) -> dict[int, list[Label]]:
+    """Return the ground truth of the annotated frames of a video file or folder, by their index from 0.
+
+    Raises `InputError` if no frame has any, or if the numbers are shifted.
     """
-    known: list[list[Label]] = [[] for _ in range(n_frames)]
-    for place in places:
-        files = list_visible(Path(place)) if Path(place).is_dir() else []
-        maps = [file for file in files if file.suffix.lower() == ".npy" or is_image(file)]
-        for ending in ("", NUMBER):  # 0.0.png and 0.1.png may be of one frame
-            by_number: dict[tuple[str, ...], list[Label]] = defaultdict(list)
-            for file in maps:
-                name = file.with_name(f"{re.sub(ending, '', file.stem)}{file.suffix}")
-                by_number[numbers_of(name)].append(LabelMapFile(file))
-            by_first = {labels[0].file: labels for labels in by_number.values()}
-            firsts = in_order(by_first, ignores_words=True)
-            firsts = firsts if len(firsts) == n_frames else firsts[::every]
-            if len(firsts) == n_frames:
-                break
-        if len(firsts) == n_frames:
-            of_frames = [by_first[file] for file in firsts]
-        elif video.is_dir():
-            frames = list_in_order(video, FRAME_SUFFIXES)[::every]
-            found = find_known(frames, [place], parameter=parameter)
-            of_frames = [found.get(frame, []) for frame in frames]
-        else:
-            text = f"expected a folder with a map for each of the {n_frames} frames, found {len(by_number)}"
-            raise InputError(f"{place}: {text}; list the folders of objects one by one", parameter=parameter)
-        known = [before + labels for before, labels in zip(known, of_frames, strict=True)]
-    return known
+    frames = _list_frames(video, n_frames)
+    found = find_labels(frames, places, is_truth=True, are_frames=True)
+    if not found:
+        raise InputError(describe_lacking(frames, found, places, "labels"), parameter=LABEL_PLACES)
+    warn_of_skipped_shapes(found)
+    return {idx: found[frame] for idx, frame in enumerate(frames) if frame in found}
+
+
+def _list_frames(video: Path, n_frames: int, every: int = 1) -> list[Path]:
+    return (
+        list_in_order(video, FRAME_SUFFIXES)[::every]
+        if video.is_dir()
+        else name_frames(video, n_frames, every)
+    )
 
 
 def read_objects(labels: Sequence[Label], size: tuple[int, int], image: Path | None) -> np.ndarray | None:

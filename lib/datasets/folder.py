@@ -39,18 +39,17 @@ from lib.datasets.bsds import find_ground_truth
 from lib.datasets.channels import find_channels
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
-from lib.files.kinds import IMAGE_WORDS, LABEL_WORD
+from lib.files.kinds import IMAGE_WORDS, LABEL_WORD, PARTS
 from lib.files.listing import NAME, list_below, list_visible, log_left_out
 from lib.files.marks import read_mark
 from lib.files.places import (
-    PARTS,
     describe_lacking,
     fixed_folder,
     leave_out_channels,
     leave_out_files,
 )
 from lib.files.reading import advise_extraction
-from lib.files.sequences import find_videos, videos_of
+from lib.files.sequences import by_frame, find_videos, videos_of
 from lib.files.stacks import is_video
 from lib.files.tiff import is_time_series
 from lib.files.values import split_array_name
@@ -228,12 +227,17 @@ def _find_labeled_images(
         if found or (images and label_places):
             break
         maps = find_label_maps(scope, annotation_files).keys() - frames
+        for sequence in find_videos(scope) if are_frames and maps else ():
+            if sequence.is_numbered and not maps.isdisjoint(sequence.frames):  # A mask may lack its frame.
+                maps.update(sequence.frames)
         images = [file for file in scope if not (file in maps or read_mark(file))] or images
         if images and label_places:
-            found = find_labels(images, label_places, is_truth=True)
+            found = find_labels(images, label_places, is_truth=True, are_frames=are_frames)
         elif images:
             found = find_labels_near(
-                images, [*image_like, *annotation_files, *_list_nearby_annotations(root)]
+                images,
+                [*image_like, *annotation_files, *_list_nearby_annotations(root)],
+                are_frames=are_frames,
             )
     if packed and not (found or (images and likely_images)):
         raise InputError(advise_extraction(packed[0]))
@@ -282,7 +286,7 @@ def _without_placeholders(frames: Sequence[Path], found: Labelled) -> Labelled:
     Annotation tools export an empty entry for each frame that was not annotated. Training on these would
     teach the model to ignore the objects.
     """
-    videos = {frame: video for video in find_videos(frames) for frame in video.frames}
+    videos = by_frame(find_videos(frames))
     sparse = {videos[frame] for frame in frames if frame not in found}
     kept = {
         frame: labels

@@ -16,8 +16,7 @@ from scipy.cluster.hierarchy import DisjointSet
 
 from lib.datasets.base import FileDataset, hold_out
 from lib.datasets.folder import FolderDataset
-from lib.files.kinds import IMAGE_WORDS
-from lib.files.places import PARTS
+from lib.files.kinds import IMAGE_WORDS, PARTS
 from lib.files.weights import file_sha256
 from lib.runtime.errors import count_text
 

@@ -4,11 +4,22 @@ When labels or extra channels are paired with images, the words for images and f
 """
 
 import re
+from functools import lru_cache
+from unicodedata import normalize
+
+Words = tuple[str, ...]
+
+WORD = re.compile(r"[^\W\d_]+|\d+(?:\.\d+)?")
+
+# The names of the splits of a dataset, which share no files.
+PARTS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
+PARTS |= dict.fromkeys(("val", "valid", "validation"), "val")
 
 IMAGE_WORDS = {"image", "images", "img", "imgs", "jpegimages", "leftimg8bit", "photo", "photos", "rgb"}
 
 _FRAME = "|".join([*sorted(IMAGE_WORDS), "colou?r", "frames?", "input"])
-_CHANNEL = "depths?|depthmap|disp|disparity|thermal|infrared|ir|nir"
+_DEPTH = "depths?|depthmap|disp|disparity"
+_CHANNEL = f"{_DEPTH}|thermal|infrared|ir|nir"
 _FLOW = "flow|pred|fwd?|bwd?|forward|backward|inv"
 _LABEL = "masks?|labels?|annotations?|gt|ground_?truth|seg|segmentation(?:class|object)?"
 
@@ -17,7 +28,7 @@ def _whole_word(*kinds: str) -> re.Pattern[str]:
     return re.compile(rf"(?<![a-z])(?:{'|'.join(kinds)})(?![a-z])", re.IGNORECASE)
 
 
-FRAME_WORD, CHANNEL_WORD = _whole_word(_FRAME), _whole_word(_CHANNEL)
+FRAME_WORD, DEPTH_WORD, CHANNEL_WORD = _whole_word(_FRAME), _whole_word(_DEPTH), _whole_word(_CHANNEL)
 FRAME_OR_LABEL_WORD = _whole_word(_FRAME, _LABEL)
 FRAME_OR_EXTRA_WORD = _whole_word(_FRAME, _CHANNEL, _FLOW)
 KIND_WORD = _whole_word(_FRAME, _CHANNEL, _FLOW, _LABEL)
@@ -28,3 +39,15 @@ LABEL_WORD = re.compile(r"(?i)mask|label|annot|truth|segment|(?<![a-z])(gt|seg)(
 def without_kinds(name: str, words: re.Pattern[str] = KIND_WORD) -> str:
     """Return a name without some of these words, such as "hall" for "hall_mask"."""
     return words.sub("", name).strip("._ -")
+
+
+@lru_cache(maxsize=10_000)
+def spell(name: str, kinds: re.Pattern[str] = FRAME_OR_LABEL_WORD) -> Words:
+    """Return the words and numbers in a name or path in lower case, without the words for some kinds."""
+    words = WORD.findall(kinds.sub(" ", normalize("NFC", name)).lower())
+    return tuple(PARTS.get(word, word) for word in words)
+
+
+def words_of(name: str, kinds: re.Pattern[str] = FRAME_OR_LABEL_WORD) -> Words:
+    """Return the result of `spell` without leading zeros."""
+    return tuple(word.lstrip("0") or "0" for word in spell(name, kinds))

@@ -17,6 +17,14 @@ _DATE_AND_TIME = re.compile(r"(?<!\d)(20\d\d)" + 5 * r"\D?(\d\d)" + r"(?:[._-]?(
 _MOMENT = r"20\d\d(?:\D?\d\d){5}"
 _NUMBER = rf"{_MOMENT}|\d+(?:[-.:]\d\d){{2}}(?!\d)|\d+(?:\.\d+)?"
 _NUMBER_WITH_FRACTION = rf"(?:{_MOMENT}|1\d{{9}})[._-]?\d+|{_NUMBER}"
+# These may be a date or a clock time in several numbers; see `mark_clock`.
+_HOUR, _MINUTE = r"(?:[01]\d|2[0-3])", r"[0-5]\d"
+_DATE = r"(?:19|20)\d\d\D?[01]\d\D?[0-3]\d|[0-3]\d\D[0-3]\d\D20\d\d"
+_CLOCK = re.compile(
+    rf"(?<!\d)(?P<time>(?P<date>{_DATE})(?:\D{{0,4}}{_HOUR}(?:\D?{_MINUTE}){{0,2}})?|1\d{{9}}"
+    rf"|(?P<units>(?:\d+(?:h|min|m)_?)+\d+)|\d\d(?:[-_.: ]{_MINUTE}){{1,2}}|(?!00){_HOUR}(?:{_MINUTE}){{2}})"
+    r"(?!\d)(?:s?[-_. ]+\(?(?:f|frame_?)?(?P<counter>\d+))?"
+)
 # Label Studio puts 8 hexadecimal digits before the name of an image, and Roboflow puts a hash behind it.
 _PREFIX, _SUFFIX = re.compile(r"^[0-9a-f]{8}-(?=.)"), re.compile(r"_[A-Za-z]+\.rf\.\w+$")
 ADDED_BY_TOOLS = re.compile(f"{_PREFIX.pattern}|{_SUFFIX.pattern}")
@@ -47,14 +55,39 @@ def split_names(files: Sequence[Path]) -> list[list[str]]:
     return [re.split(f"({_NUMBER if is_counted else _NUMBER_WITH_FRACTION})", name) for name in names]
 
 
-def in_order(files: Iterable[Path], *, ignores_words: bool = False) -> list[Path]:
+def mark_clock(names: Sequence[str]) -> list[str] | None:
+    """Put * for a date or clock time that runs on from frame to frame; return None if there is none.
+
+    A time that stays the same while another number counts the frames is the title of a video instead.
+    """
+    found = [match for name in names if (match := _CLOCK.search(name))]
+    if len(found) < len(names) or len({match["counter"] is None for match in found}) > 1:
+        return None
+    times = sorted({int(re.sub(r"\D", "", match["time"])) for match in found})
+    last = sorted({int(_DIGITS.findall(match[0])[-1]) for match in found})
+    first, step = found[0], frame_interval(last)
+    is_evident = bool(first["date"] or first["units"])
+    has_seconds = len(re.sub(r"\D", "", first["time"])) in (6, 14) or first["units"] or times[0] // 10**9 == 1
+    if first["counter"] is None:  # 01_19 and 02_00 are the frames of two scenes, unless the minute is full.
+        is_running = is_evident or last[-1] + step >= 60
+    elif step == 1:  # The counter runs on, or restarts in each second. From 1059 to 1100, the step is 41.
+        is_running = len(names) == last[-1] - last[0] + 1 == len(last)
+        is_running |= bool(has_seconds) and frame_interval(times) in (1, 41)
+    else:
+        is_running = is_evident or bool(has_seconds)
+    return [_CLOCK.sub("*", name, count=1) for name in names] if is_running else None
+
+
+def is_padded_more(number: str, other: str) -> bool:
+    """Return True if a number has clearly more digits than another, as 00003 has in mask_1_00003."""
+    return other.isdecimal() and len(number) > len(other) + (not number.startswith("0"))
+
+
+def in_order(files: Iterable[Path]) -> list[Path]:
     """Sort files by the values of the numbers in their names: 9 before 10, and 0.125 before 0.25."""
     files = sorted(files, key=str)
-    names = original_names(files)
-    keys: Sequence[tuple[int | str, ...]] = read_numbers(names) if ignores_words else []
-    if not any(keys):
-        parts = (re.split(r"(\d+)", name) for name in _align_decimals(names))
-        keys = [tuple(int(part) if part.isdecimal() else part for part in each) for each in parts]
+    parts = (re.split(r"(\d+)", name) for name in _align_decimals(original_names(files)))
+    keys = [tuple(int(part) if part.isdecimal() else part for part in each) for each in parts]
     return [files[idx] for idx in sorted(range(len(files)), key=keys.__getitem__)]
 
 

@@ -1,33 +1,34 @@
-"""Pair frames with their depth, flow or other channels.
+"""Pair images with their ground truth, mask constraints, depth and flow.
 
-`pair_sequence` holds the rule. It compares
+`pair_files` holds the rule. It compares
 
-1. names, without words for the kind of file, such as `color` and `depth`,
-2. frame numbers,
-3. timestamps, of which it takes the nearest,
-4. positions, if neither the counts nor the numbers contradict them.
+1. names; see `lib.files.names`,
+2. numbers, for the sequences in which no name matches; see `lib.files.titles`,
+3. timestamps or positions, but never for ground truth.
 
-A frame may remain without a file, so a gap never shifts the later frames. `pair_video` applies the rule to a
-video file, and `pair_images` to images in any number of folders.
+No step gives an image the file of another scene; see `lib.files.scenes`. An image may remain without a file,
+so a gap never shifts the later frames.
 """
 
 import logging
 import os
 import re
-import shlex
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from itertools import chain, product, takewhile
+from os.path import basename, dirname
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from lib.files.images import is_image
-from lib.files.kinds import FRAME_OR_EXTRA_WORD, FRAME_OR_LABEL_WORD, without_kinds
-from lib.files.listing import NAME
+from lib.files.kinds import (
+    DEPTH_WORD,
+    IMAGE_WORDS,
+    without_kinds,
+    words_of,
+)
+from lib.files.names import match_names
 from lib.files.numbering import (
     count_steps,
     counter_of,
@@ -38,17 +39,16 @@ from lib.files.numbering import (
     read_numbers,
     read_timestamps,
 )
-from lib.files.places import (
-    ask_to_choose,
-    claim_files,
-    folder_of,
-    is_pattern,
-    list_files,
-    pair,
+from lib.files.places import Claim, folder_of
+from lib.files.scenes import are_other_splits, count_shared, keep_best, subject_of
+from lib.files.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
+from lib.files.titles import (
+    have_other_words,
+    match_numbers,
+    read_all_numbers,
+    read_frame_numbers,
+    read_titles,
 )
-from lib.files.sequences import FrameSequence, find_videos, videos_of
-from lib.files.values import ARRAY_SUFFIXES
-from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
@@ -57,6 +57,9 @@ logger = logging.getLogger(__name__)
 # of the TUM RGB-D benchmark. With a whole interval, the neighbor of a dropped file would take its place.
 _MAX_DELAY = 0.6
 _MAX_FRAMES_PER_FILE = 2  # Depth at a lower rate than this is too old for the frames in between.
+
+_IMAGE_FOLDER = re.compile(rf"(?i)(^|{re.escape(os.sep)})({'|'.join(IMAGE_WORDS)})(?![a-z])")
+ANNOTATION_NUMBER = r"(?<=\d)\.\d"  # as in 0007.0.png
 
 
 class Rule(Enum):
@@ -68,76 +71,243 @@ class Rule(Enum):
     POSITION = "position"
 
 
-class Pairing(NamedTuple):
-    """File of each frame of a sequence, or None, and the rule that found the files."""
+class Match(NamedTuple):
+    """The files of an image, and the rule that found them."""
 
-    files: Sequence[Path | None]
+    claims: list[Claim]
     rule: Rule
 
-    @property
-    def n_paired(self) -> int:
-        return len(self.files) - self.files.count(None)
+
+_Links = dict[Claim, tuple[list[Path], Rule]]  # the images of each file
+_Groups = Mapping[Path, Sequence[Claim]]  # see `group_claims`
 
 
-def pair_sequence(frames: Sequence[Path], files: Sequence[Path]) -> Pairing:
-    """Pair the frames of one sequence with files, by the first rule that pairs the most frames.
+def pair_files(
+    images: Collection[Path],
+    claims: Sequence[Claim],
+    *,
+    others: Collection[Path] = (),
+    are_labels: bool = True,
+    by_order: bool = False,
+) -> dict[Path, Match]:
+    """Return the files of each image that has some.
 
-    Both sequences must be sorted with `in_order`, and must not be empty.
+    Parameters
+    ----------
+    images : collection of Path
+        Images in any number of folders, or the result of `name_frames` for a video file.
+    claims : sequence of Claim
+        The files to choose from. None of them is opened.
+    others : collection of Path
+        The other images in the same folders. They keep their own files, so that an image gets the same files
+        alone as among others.
+    are_labels : bool
+        True for labels, of which an image may have one file per object, and False for depth or flow.
+    by_order : bool
+        True if sequences may also be paired by timestamp or position, or despite another title.
+
+    Returns
+    -------
+    dict
+        The files that fit an image equally well are all listed, and images that fit a file equally well share
+        it. The caller decides whether that is an error.
     """
+    if not images or not claims:
+        return {}
+    candidates = _without_other_versions([*images, *others], claims)
+    by_name = match_names(candidates, claims, are_labels=are_labels)
+    links: _Links = {claim: (_prefer(owners, claim), Rule.NAME) for claim, owners in by_name.items()}
+    if len(links) < len(claims) or is_in_video_file(candidates[0]):
+        videos = [video for video in find_videos(candidates) if video.is_numbered]
+        groups = group_claims(claims, ANNOTATION_NUMBER if are_labels else "")
+        # depth_1.png fits left_1.jpg and right_1.jpg equally, so it belongs to the one that is given.
+        ignored = {each for each in others if any(map(str.isalpha, each.stem))}
+        _link_by_number(links, videos, groups, ignored, is_strict=not by_order)
+        if by_order:  # The masks of all objects of a frame have one position.
+            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|\D+") if are_labels else groups
+            _link_by_order(links, videos, groups, ignored, may_be_sparse=are_labels)
+    found: dict[Path, list[Claim]] = defaultdict(list)
+    for claim in filter(links.__contains__, claims):
+        for image in links[claim][0]:
+            if not are_other_splits(folder_of(image), dirname(claim.name)):
+                found[image].append(claim)
+            elif not are_labels and claim.is_stated(dirname(claim.path)):
+                log_once(logger, "other split", "%s is in another split than its image %s", claim.file, image)
+                found[image].append(claim)
+    return {
+        image: _choose_files(image, found[image], links, are_labels) for image in images if image in found
+    }
+
+
+def log_pairs(pairs: Mapping[Path, Match]) -> None:
+    """Log the least certain pair, as a warning if its names raise a doubt, and count the unequal names."""
+    if not pairs:
+        return
+    image = max(pairs, key=lambda image: list(Rule).index(pairs[image].rule))
+    claims, rule = pairs[image]
+    n_guessed = sum(match.rule is not Rule.NAME for match in pairs.values())
+    text = f"paired {image} with {claims[0].file} by {rule.value}"
+    text += f"; {n_guessed} of {len(pairs)} not paired by name"
+    if rule is Rule.POSITION:
+        logger.warning("%s; the names differ, so the files are matched in order", text)
+    elif rule is Rule.NUMBER and have_other_words(image, claims[0]):
+        logger.warning("%s; their words differ, so check that they belong together", text)
+    else:
+        logger.info("%s", text)
+
+
+def group_claims(claims: Iterable[Claim], ending: str) -> _Groups:
+    """Group claims by their names without the regular expression `ending`, as paths for `find_videos`."""
+    groups = defaultdict(list)
+    for claim in claims:
+        folder, name = os.path.split(claim.name)
+        name = re.sub(f"({ending})$", "", name) + ".png" if ending else name + claim.file.suffix
+        groups[Path(folder, name)].append(claim)
+    return groups
+
+
+def match_sequences(
+    videos: Sequence[FrameSequence],
+    groups: _Groups,
+    images_of: Mapping[Claim, Sequence[Path]],
+    *,
+    is_strict: bool,
+    ignored: Collection[Path] = (),
+) -> Iterator[tuple[FrameSequence, FrameSequence]]:
+    """Yield each sequence in the result of `group_claims` with its video, given the pairs found so far."""
+    video_of, sequences = by_frame(videos), [each for each in find_videos(groups) if each.is_numbered]
+    titles = {groups[first][0]: title for first, title in read_titles(sequences).items()}
+    longer = [video for video in videos if len(video.frames) > 1]
+    closest = match_numbers(read_titles(longer or videos), titles, is_strict=is_strict)
+    taken = {video_of.get(image) for images in images_of.values() for image in images}
+    for sequence in sequences:
+        claims = [claim for name in sequence.frames for claim in groups[name]]
+        own = {video_of.get(image) for claim in claims for image in images_of.get(claim, ())}
+        if not own:
+            own = {video_of[first] for first in _prefer(closest.get(claims[0], []), claims[0])}
+            own = {video for video in own if video and not all(frame in ignored for frame in video.frames)}
+            own = own if own.isdisjoint(taken) else set()
+        if len(own) == 1 and (video := own.pop()):
+            yield sequence, video
+
+
+def _without_other_versions(images: Sequence[Path], claims: Sequence[Claim]) -> list[Path]:
+    """Skip depth/a.png if there is an images/a.png, unless its folder is a scene that has files."""
+    folders = {image: folder_of(image) for image in images}
+    root = os.path.commonpath(set(folders.values()))
+    preferred = {folder for folder in folders.values() if _IMAGE_FOLDER.search(folder[len(root) :])}
+    names = {words_of(image.stem) for image in images if folders[image] in preferred}
+    scenes = {name for claim in claims for name in dirname(claim.name).removeprefix(root).split(os.sep)}
+    scenes |= {without_kinds(name) for name in scenes}
+    for folder in set(folders.values()):
+        if scenes.intersection([*filter(subject_of, folder[len(root) :].split(os.sep))][-1:]):
+            preferred.add(folder)
+    return [image for image in images if folders[image] in preferred or words_of(image.stem) not in names]
+
+
+def _prefer(images: list[Path], claim: Claim) -> list[Path]:
+    """Return the likeliest of the images that fit a file equally, such as left/1.png and depth/1.png."""
+    if len(images) <= 1:
+        return images
+    root = os.path.commonpath([*map(folder_of, images)])
+    folders, ranks = dirname(claim.name).removeprefix(root).split(os.sep), {}
+    for image in images:
+        below = folder_of(image)[len(root) :]
+        n_depth_words = len(DEPTH_WORD.findall(f"{below} {image.stem}"))
+        ranks[image] = (
+            basename(folder_of(image)) in folders,
+            bool(_IMAGE_FOLDER.search(below)),
+            -n_depth_words,
+        )
+    return keep_best(ranks)
+
+
+def _choose_files(image: Path, claims: list[Claim], links: _Links, are_labels: bool) -> Match:
+    """Keep the files with the most reliable rule and the closest folder, and among them the equal names."""
+    if len(claims) == 1:
+        return Match(claims, links[claims[0]][1])
+    rule = min((links[claim][1] for claim in claims), key=list(Rule).index)
+    folders = {claim: words_of(dirname(claim.name)) for claim in claims if links[claim][1] is rule}
+    closeness = {claim: count_shared(words_of(folder_of(image)), words) for claim, words in folders.items()}
+    rivals = defaultdict(list)  # Labels in another folder or format may be other objects, or alternatives.
+    for claim in keep_best(closeness):
+        rivals[(claim.place, claim.file.parent, claim.file.suffix) if are_labels else ()].append(claim)
+    kept = []
+    for group in rivals.values():
+        names = {claim: (*Path(claim.name).parts[-2:], Path(claim.name).stem) for claim in group}
+        kept += [claim for claim in group if image.stem in names[claim]] or group
+    return Match(kept, rule)
+
+
+def _link_by_number(
+    links: _Links, videos: list[FrameSequence], groups: _Groups, ignored: set[Path], *, is_strict: bool
+) -> None:
+    """Link the files and frames with equal numbers, if neither of their sequences has a link yet."""
+    video_of, sequences = by_frame(videos), [each for each in find_videos(groups) if each.is_numbered]
+    for read in (read_all_numbers, read_frame_numbers):
+        unused = [each for each in sequences if not any(groups[name][0] in links for name in each.frames)]
+        taken = {video_of.get(image) for images, _ in links.values() for image in images}
+        if not unused or taken.issuperset(videos):
+            return
+        free = {claim for each in unused for name in each.frames for claim in groups[name]}
+        files = {claim: numbered for name, numbered in read(sequences).items() for claim in groups[name]}
+        for claim, images in match_numbers(read(videos), files, is_strict=is_strict).items():
+            images = _prefer(images, claim)
+            images = [image for image in images if image not in ignored] or images
+            if claim in free and len(images) == 1 and video_of[images[0]] not in taken:
+                links[claim] = images, Rule.NUMBER
+
+
+def _link_by_order(
+    links: _Links, videos: list[FrameSequence], groups: _Groups, ignored: set[Path], *, may_be_sparse: bool
+) -> None:
+    """Replace the links of the sequences in which timestamps or positions pair more frames."""
+    images_of = {claim: images for claim, (images, _) in links.items()}
+    for files, video in match_sequences(videos, groups, images_of, is_strict=False, ignored=ignored):
+        n_paired = sum(groups[name][0] in links for name in files.frames)
+        if not is_in_video_file(video.frames[0]):
+            indices, rule = align(video.frames, files.frames, n_paired)
+            if len(indices) - indices.count(None) <= max(n_paired, rule is Rule.POSITION):
+                continue  # The position of a single file is not evidence.
+        else:
+            indices, rule = _align_with_video_file([int(frame.name) for frame in video.frames], files.frames)
+            if may_be_sparse and None in indices:  # Labels of only some frames count from 0.
+                continue
+        links |= {claim: ([], rule) for name in files.frames for claim in groups[name]}
+        for frame, idx in zip(video.frames, indices, strict=True):
+            for claim in () if idx is None else groups[files.frames[idx]]:
+                links[claim][0].append(frame)
+
+
+def align(frames: Sequence[Path], files: Sequence[Path], n_paired: int) -> tuple[list[int | None], Rule]:
+    """Return the index of each frame's file by timestamp or position, if `n_paired` have equal numbers."""
     # Each of these lists has two entries: one for the frames, and one for the files.
     names = [original_names(frames), original_names(files)]
-    words = [[_words_of(name) for name in each] for each in names]
-    numbers = [read_numbers(each) for each in names]
     times = [read_timestamps(each) for each in names]
-    counters = [frame_numbers(each) for each in numbers]
-
-    found = [(Rule.NAME, _find_equal(*words)), (Rule.NUMBER, _find_equal(*numbers))]
+    counters = [frame_numbers(read_numbers(each)) for each in names]
+    nearest: list[int | None] = [None] * len(frames)
     if times[0] is not None and times[1] is not None:
-        found.append((Rule.TIME, find_nearest(times[0], times[1])))
-    elif counters[0] and counters[1]:
-        found.append((Rule.NUMBER, _find_equal(counters[0], counters[1])))
-    pairings = [
-        Pairing([None if idx is None else files[idx] for idx in indices], rule) for rule, indices in found
-    ]
-    best = max(pairings, key=lambda pairing: pairing.n_paired)
-    if best.n_paired < len(frames) == len(files):
-        is_plausible = (
-            _is_renumbered(counters[0], counters[1]) if best.n_paired else _has_same_gaps(counters, times)
-        )
+        nearest = find_nearest(times[0], times[1])
+    n_paired = max(n_paired, len(frames) - nearest.count(None))
+    if n_paired < len(frames) == len(files):
+        is_plausible = _is_renumbered(*counters) if n_paired else _has_same_gaps(counters, times)
         if is_plausible:
-            return Pairing(files, Rule.POSITION)
-    return best
+            return list(range(len(files))), Rule.POSITION
+    return nearest, Rule.TIME
 
 
-def pair_numbers(frames: Sequence[Path], files: Sequence[Path]) -> list[Path | None]:
-    """Return the file with the same frame number or timestamp for each frame of a sequence, or None."""
-    numbers = [read_numbers(original_names(each)) for each in (frames, files)]
-    counters = [counter_of(each, with_ticks=True) for each in (frames, files)]
-    indices = _find_equal(counters[0], counters[1]) if counters[0] and counters[1] else _find_equal(*numbers)
-    return [None if idx is None else files[idx] for idx in indices]
+def _align_with_video_file(positions: Sequence[int], files: Sequence[Path]) -> tuple[list[int | None], Rule]:
+    """Return the index of the file for the frames at some `positions` of a video file.
 
-
-def select_files(files: Sequence[Path], video: FrameSequence) -> Sequence[Path]:
-    """Return the files that are named after a video, such as hall_0001.flo, or all files if none is."""
-    folder, title = _words_of(video.name), _words_of(video.title)
-    n_numbers = len(_words_of(original_names(video.frames)[0])) - len(title)
-    names = [_words_of(name)[: -n_numbers or None] for name in original_names(files)]
-    own = next((name for name in (folder + title, title, folder) if name and name in names), None)
-    return [file for file, name in zip(files, names, strict=True) if own in (None, name)]
-
-
-def pair_video(n_frames: int, files: Sequence[Path], *, every: int = 1) -> Pairing:
-    """Pair the `n_frames` that are read from a video file, one of `every`, with sorted files.
-
-    The frames have no names, so they are numbered like the files, from 0 or from 1. If the files do not show
-    which of the two applies, no frame is paired.
+    The frames are numbered like the files, from 0 or from 1. If the files do not show which of the two
+    applies, no frame is paired.
     """
-    numbers = counter_of(files)
-    positions = np.arange(n_frames) * every
+    numbers, n_frames = counter_of(files), len(positions)
+    every = positions[1] if n_frames > 1 else len(files)
     if n_frames in (len(files), len(files[::every])) and not (numbers and has_gaps(numbers)):
-        is_counted = numbers and numbers[0] <= 1
-        selected = files if len(files) == n_frames else files[::every]
-        return Pairing(selected, Rule.NUMBER if is_counted else Rule.POSITION)
+        rule = Rule.NUMBER if numbers and numbers[0] <= 1 else Rule.POSITION
+        return list(range(n_frames) if len(files) == n_frames else positions), rule
+    indices = {}
     if numbers:
         first, n_spanned = min(numbers[0], 1), positions[-1] + 1
         n_lacking = n_spanned - (numbers[-1] - first + 1)  # at the end; negative for surplus files
@@ -146,97 +316,8 @@ def pair_video(n_frames: int, files: Sequence[Path], *, every: int = 1) -> Pairi
         else:  # Without a file for the last frame, the file with the number 0 may be the missing one.
             is_aligned = n_lacking <= 0 and (numbers[0] == 1 or -n_lacking < every)
         if is_aligned:
-            indices = _find_equal((positions + first).tolist(), numbers)
-            return Pairing([None if idx is None else files[idx] for idx in indices], Rule.NUMBER)
-    return Pairing([None] * n_frames, Rule.NUMBER)
-
-
-def pair_images(images: Collection[Path], source: str, *, is_quiet: bool = False) -> dict[Path, Path]:
-    """Find the file of each image that has one in a folder or a pattern, and log the first pair.
-
-    A numbered sequence of images is paired as a whole with the sequence of files whose path is most similar,
-    so an image gets the same file whether it is given alone or with its folder. Other images are paired by
-    name; see `lib.files.places`. Raises `InputError` if several files fit an image equally well.
-    """
-    files = list_files(images, source)
-    sequences = find_sequences(images, ignored=files if is_pattern(source) else ())
-    frames = {_key(frame) for sequence in sequences for frame in sequence.frames}
-    files = [file for file in files if _key(file) not in frames]
-    file_sequences = [each for each in find_videos(filter(is_channel_file, files)) if each.is_numbered]
-    if len(file_sequences) > 1:
-        file_sequences = [each for each in file_sequences if len(each.frames) > 1]
-    if len(images) > 1:
-        sequences = [each for each in sequences if len(each.frames) > 1]
-
-    found: dict[Path, Path] = {}
-    rules: dict[Path, Rule] = {}
-    ties: list[list[list[Path]]] = []  # the files of pairings that fit one sequence equally well
-    for video, candidates in zip(sequences, find_closest(sequences, file_sequences), strict=True):
-        sequence = video.frames
-        pairings = _keep_best([pair_sequence(sequence, each.frames) for each in candidates])
-        if len(pairings) == 1:
-            found |= {frame: file for frame, file in zip(sequence, pairings[0].files, strict=True) if file}
-            rules |= dict.fromkeys(sequence, pairings[0].rule)
-        elif pairings:
-            ties.append([[file for file in pairing.files if file] for pairing in pairings])
-
-    remaining = [image for image in images if image not in found]
-    if remaining:
-        # A sequence with the same names as a paired one is from another camera or scene, and fills no gaps.
-        names = {file.stem for file in found.values()}
-        namesakes = [each for each in file_sequences if any(file.stem in names for file in each.frames)]
-        excluded = {file for each in namesakes for file in each.frames}
-        excluded -= {file for tie in ties for choice in tie for file in choice}
-        by_name = _pair_by_name(remaining, source, [file for file in files if file not in excluded])
-        found, rules = found | by_name, rules | dict.fromkeys(by_name, Rule.NAME)
-        used = set(by_name.values())
-        for tie in ties:
-            if all(map(used.isdisjoint, tie)):
-                raise choose_sequence([choice[0] for choice in tie])
-
-    found = _drop_other_scenes({image: found[image] for image in images if image in found}, files, source)
-    first_images = {} if is_quiet else {rules[image]: image for image in reversed(found)}
-    for rule, image in first_images.items():
-        log_first_pair([image], Pairing([found[image]], rule))
-    return found
-
-
-def find_sequences(images: Collection[Path], ignored: Iterable[Path] = ()) -> list[FrameSequence]:
-    """Return the numbered sequences that images belong to, each with all its frames in their folder."""
-    videos = videos_of(images, ignored)
-    return [video for video in dict.fromkeys(videos[image] for image in images) if video.is_numbered]
-
-
-def is_channel_file(file: Path) -> bool:
-    """Return True for an image or a file of arrays."""
-    return file.suffix.lower() in ARRAY_SUFFIXES or is_image(file)
-
-
-def log_first_pair(frames: Sequence[Path | str], pairing: Pairing) -> None:
-    """Log the first pair and the rule. Positions get a warning, because no name confirms them."""
-    for frame, file in zip(frames, pairing.files, strict=False):
-        if file is None:
-            continue
-        if pairing.rule is Rule.POSITION:
-            text = "paired %s with %s by position; the names differ, so the files are matched in order"
-            logger.warning(text, frame, file)
-        else:
-            logger.info("paired %s with %s by %s", frame, file, pairing.rule.value)
-        return
-
-
-def choose_sequence(files: Sequence[Path]) -> InputError:
-    """Return the error for files of several sequences that fit one frame, with a pattern for each."""
-    patterns = [file.with_name(re.sub(r"\d(.*\d)?", NAME, file.stem) + file.suffix) for file in files]
-    choices = ", or ".join(f"`extra` {shlex.quote(str(pattern))}" for pattern in patterns)
-    return InputError(f"{' and '.join(map(str, files))} belong to the same frame; choose: {choices}")
-
-
-def _find_equal(frames: Sequence[Hashable], files: Sequence[Hashable]) -> list[int | None]:
-    """Return the index of the equal key for each frame, or None; keys that repeat identify nothing."""
-    indices = {key: idx for idx, key in enumerate(files)}
-    is_unique = len(indices) == len(files) and len(set(frames)) == len(frames)
-    return [indices.get(key) if is_unique and key != () else None for key in frames]
+            indices = {number - first: idx for idx, number in enumerate(numbers)}
+    return [indices.get(position) for position in positions], Rule.NUMBER
 
 
 def find_nearest(frame_times: np.ndarray, file_times: np.ndarray) -> list[int | None]:
@@ -272,104 +353,3 @@ def _has_same_gaps(counters: Sequence[list[int] | None], times: Sequence[np.ndar
         return True
     frames = counters[0] if times[0] is None else times[0]
     return frames is not None and count_steps(frames) == count_steps(counters[1])
-
-
-def _key(file: Path) -> tuple[str, str]:
-    return folder_of(file), file.name
-
-
-def _without_kind(name: str) -> str:
-    """Return a name without words such as `color` and `depth`; `_` if nothing else remains."""
-    return without_kinds(name, FRAME_OR_EXTRA_WORD) or "_"
-
-
-def _words_of(name: str) -> tuple[str, ...]:
-    """Return the words and numbers that identify a frame; decimal places keep their leading zeros."""
-    words = re.findall(r"[^\W\d_]+|\d+\.\d+|\d+", name.lower())
-    return tuple(word.lstrip("0") or "0" for word in words if not FRAME_OR_EXTRA_WORD.fullmatch(word))
-
-
-def find_closest(
-    sequences: Sequence[FrameSequence], file_sequences: Sequence[FrameSequence]
-) -> list[list[FrameSequence]]:
-    """Return the sequences of files with the most similar path, unless they fit other frames as well."""
-    if not sequences or not file_sequences:
-        return [[] for _ in sequences]
-    # A word in the folders that all paths share would hide the same word where it tells two scenes apart.
-    folders = [folder_of(each.frames[0]).split(os.sep) for each in (*sequences, *file_sequences)]
-    n_shared = len(list(takewhile(lambda names: len(set(names)) == 1, zip(*folders, strict=False))))
-    paths = [_describe_path(each, n_shared) for each in sequences]
-    file_paths = [_describe_path(each, n_shared) for each in file_sequences]
-    similarity = np.array([[len(path & other) for other in file_paths] for path in paths])
-    is_owner = similarity == similarity.max(axis=0)
-    is_closest = is_owner & (is_owner.sum(axis=0) == 1) & (similarity == similarity.max(axis=1)[:, None])
-    return [[file_sequences[idx] for idx in np.flatnonzero(row).tolist()] for row in is_closest]
-
-
-def _describe_path(sequence: FrameSequence, n_skipped: int) -> set[Hashable]:
-    """Return the folder names and the single words in the path of a sequence, without its first folders."""
-    folders = folder_of(sequence.frames[0]).split(os.sep)[n_skipped:]
-    names = [_words_of(name) for name in (*folders, sequence.title)]
-    # Whole names tell `hall` from `hall_2`, and videos such as `ir` whose words are ignored.
-    subjects = [tuple(without_kinds(name, FRAME_OR_LABEL_WORD).split()) for name in folders]
-    return {*filter(None, (*subjects, *names)), *chain.from_iterable(names)}
-
-
-def _drop_other_scenes(pairs: dict[Path, Path], files: Collection[Path], source: str) -> dict[Path, Path]:
-    """Remove the pairs whose folders name different scenes, such as `drive_01` and `drive_37`.
-
-    If the depth of a scene is missing, the most similar path belongs to another scene. Folders that `source`
-    names are trusted, and so are words that all `files` have in their paths, such as `aligned`.
-    """
-    trusted = set(os.path.abspath(source).split(os.sep))
-    words_by_folder = [set(_words_of(folder)) for folder in {os.path.dirname(file) for file in files}]
-    common_words = set.intersection(*words_by_folder) if words_by_folder else set()
-    images_by_folders = defaultdict(list)
-    for image, file in pairs.items():
-        images_by_folders[os.path.dirname(image), os.path.dirname(file)].append(image)
-    rejected = set()
-    for images in images_by_folders.values():
-        image, file = images[0], pairs[images[0]]
-        of_image, of_file = (set(folder_of(path).split(os.sep)) for path in (image, file))
-        for one, other in product(of_image - of_file, of_file - of_image - trusted):
-            if _are_other_scenes(_words_of(one), _words_of(other), common_words):
-                rejected.update(images)
-                text = "%s is not used for %s, because %s and %s are different scenes"
-                log_once(logger, ("other scene", source), text, file, image, other, one)
-    return {image: file for image, file in pairs.items() if image not in rejected}
-
-
-def _are_other_scenes(words: Sequence[str], file_words: Sequence[str], common_words: Collection[str]) -> bool:
-    """Return True if two folder names have the same form, but differ in a number or in a distinctive word."""
-    if len(words) != len(file_words):
-        return False
-    differences = [(one, other) for one, other in zip(words, file_words, strict=True) if one != other]
-    if any(one.isdecimal() and other.isdecimal() for one, other in differences):
-        return len(differences) < len(words) or all(word.isdecimal() for word in words)
-    return len(differences) < len(words) and any(other not in common_words for _, other in differences)
-
-
-def _keep_best(pairings: Sequence[Pairing]) -> list[Pairing]:
-    """Return the pairings with the most reliable rule. The position of a single file is not evidence."""
-    usable = [each for each in pairings if each.n_paired >= (2 if each.rule is Rule.POSITION else 1)]
-    best = next((rule for rule in Rule if any(each.rule is rule for each in usable)), None)
-    return [each for each in usable if each.rule is best]
-
-
-def _pair_by_name(images: Collection[Path], source: str, files: Collection[Path]) -> dict[Path, Path]:
-    """Pair images with files by their whole names, and then by their names without the kind of file."""
-    found: dict[Path, Path] = {}
-    for rename in (str, _without_kind):
-        renamed = {image.with_stem(rename(image.stem)): image for image in images if image not in found}
-        used = set(found.values())
-        claims = [
-            replace(claim, path=os.path.join(folder_of(claim.content), rename(claim.content.stem)))
-            for claim in claim_files(renamed, source, [file for file in files if file not in used])
-        ]
-        for name, matches in (pair(renamed, claims) if renamed else {}).items():
-            # A file in another format is reported when it is read, unless it is a note next to the others.
-            readable = [claim.content for claim in matches if is_channel_file(claim.content)]
-            if len(readable) > 1:
-                raise ask_to_choose(renamed[name], [[file] for file in readable], images, "extra")
-            found[renamed[name]] = readable[0] if readable else matches[0].content
-    return found

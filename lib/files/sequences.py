@@ -1,23 +1,35 @@
-"""Group image files into videos, by their folders and names alone."""
+"""Group image files into videos, and tell their frames from the masks and depth maps next to them."""
 
 import logging
 import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lib.files.kinds import CHANNEL_WORD, FRAME_WORD, LABEL_WORD, without_kinds
+from PIL import Image
+
+from lib.files.kinds import (
+    CHANNEL_WORD,
+    DEPTH_WORD,
+    FRAME_WORD,
+    IMAGE_WORDS,
+    LABEL_WORD,
+    PARTS,
+    spell,
+    without_kinds,
+)
 from lib.files.listing import list_visible
-from lib.files.numbering import in_order, split_names
-from lib.files.places import PARTS
+from lib.files.numbering import in_order, mark_clock, original_names, read_numbers, split_names
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
 _CAMERA = re.compile(r"(?i)(?<![a-z])(c|ch|cam|camera)_?$")  # The number after it is not a frame number.
+_MAX_MASK_COLORS = 32  # Even a dark frame has more.
 
 
 @dataclass(frozen=True)
@@ -35,9 +47,14 @@ class FrameSequence:
         return name_video(self.folder)
 
     @property
+    def stem(self) -> str:
+        """The pattern without its file extension."""
+        return self.pattern.removesuffix(self.frames[0].suffix.lower())
+
+    @property
     def title(self) -> str:
         """What tells the video from others in its folder, such as "hall". It is empty for frame_*.jpg."""
-        return without_kinds(Path(self.pattern).stem.replace("*", ""))
+        return without_kinds(self.stem.replace("*", ""))
 
 
 def find_videos(files: Iterable[Path]) -> list[FrameSequence]:
@@ -63,14 +80,47 @@ def find_videos(files: Iterable[Path]) -> list[FrameSequence]:
     return [FrameSequence(Path(key[0]), *key[1:], frames) for key, frames in videos.items()]
 
 
-def videos_of(images: Collection[Path], ignored: Iterable[Path] = ()) -> dict[Path, FrameSequence]:
-    """Return the video of each file in the folders of some images that has their format, unless `ignored`."""
-    files, suffixes = list(dict.fromkeys(images)), {image.suffix.lower() for image in images}
+def list_siblings(images: Collection[Path], ignored: Iterable[Path] = ()) -> list[Path]:
+    """List the other files in the folders of some images that have their format, unless `ignored`."""
+    suffixes = {image.suffix.lower() for image in images} - {""}
     skipped = set(map(os.path.abspath, [*images, *ignored]))
-    for folder in {image.parent for image in images}:
-        others = (file for file in list_visible(folder) if file.suffix.lower() in suffixes)
-        files += [file for file in others if os.path.abspath(file) not in skipped]
-    return {frame: video for video in find_videos(files) for frame in video.frames}
+    files = (
+        file for folder in dict.fromkeys(image.parent for image in images) for file in list_visible(folder)
+    )
+    return [
+        file for file in files if file.suffix.lower() in suffixes and os.path.abspath(file) not in skipped
+    ]
+
+
+def list_other_images(images: Collection[Path], ignored: Iterable[Path]) -> list[Path]:
+    """Return the result of `list_siblings` without masks, depth maps and other versions of the images."""
+    names = {(image.parent, spell(image.stem)) for image in images}
+    files = [file for file in list_siblings(images, ignored) if (file.parent, spell(file.stem)) not in names]
+    return (
+        files
+        if any(map(_is_named_as_map, images))
+        else [file for file in files if not _is_named_as_map(file)]
+    )
+
+
+def videos_of(images: Collection[Path], ignored: Iterable[Path] = ()) -> dict[Path, FrameSequence]:
+    """Return the video of each image, and of each file of `list_siblings`."""
+    return by_frame(find_videos([*dict.fromkeys(images), *list_siblings(images, ignored)]))
+
+
+def by_frame(videos: Iterable[FrameSequence]) -> dict[Path, FrameSequence]:
+    """Return the video of each frame."""
+    return {frame: video for video in videos for frame in video.frames}
+
+
+def name_frames(video: Path, n_frames: int, every: int = 1) -> list[Path]:
+    """Return paths for the frames that are read from a video file."""
+    return [video.with_suffix("") / f"{idx * every:05}" for idx in range(n_frames)]
+
+
+def is_in_video_file(frame: Path) -> bool:
+    """Return True for a path of `name_frames`."""
+    return frame.name.isdecimal() and not frame.is_file()
 
 
 def name_video(folder: Path) -> str:
@@ -84,15 +134,12 @@ def name_video(folder: Path) -> str:
 def list_videos(folder: Path, suffixes: tuple[str, ...]) -> list[FrameSequence]:
     """List the videos in a folder, without the masks and depth maps next to their frames.
 
-    These files are recognized by words such as `mask`, or by names that start with those of the frames.
     Raises `InputError` if no file has one of `suffixes`, or if the frames differ in them.
     """
     files = [file for file in list_visible(folder) if file.suffix.lower() in suffixes and file.is_file()]
-    videos: list[FrameSequence] = []
-    for video in sorted(find_videos(files), key=_rank_as_frames):
-        is_other_kind = videos and _rank_as_frames(video)[:2] > _rank_as_frames(videos[0])[:2]
-        if not is_other_kind and not video.pattern.startswith(tuple(Path(v.pattern).stem for v in videos)):
-            videos.append(video)
+    videos = find_videos(files)
+    if len(videos) > 1:
+        videos = _select_frames(videos)
     if n_skipped := len(files) - sum(len(video.frames) for video in videos):
         text = "%s: skipped %d masks, depth maps or other files next to the frames %s"
         log_once(logger, folder, text, folder, n_skipped, videos[0].pattern)
@@ -123,12 +170,49 @@ def _find_patterns(names: Sequence[Sequence[str]]) -> list[str]:
 
     varying = [idx for idx in columns if len({name[idx] for name in names}) > 1]
     patterns = mark(max(varying or columns, key=lambda idx: (not _CAMERA.search(first[idx - 1]), idx)))
+    clocked = mark_clock(mark()) if len(varying) > 1 else None
+    if clocked and len(set(clocked)) < len(set(patterns)):
+        patterns = clocked
     # If another number changes with nearly every frame too, such as a time, it does not name a video.
     return patterns if 3 * len(set(patterns)) <= 2 * len(names) or not varying else mark(*varying)
 
 
-def _rank_as_frames(video: FrameSequence) -> tuple[int, ...]:
-    """Return a key that sorts frames before the depth maps and masks that accompany them."""
-    stem, suffix = os.path.splitext(video.pattern)
-    kinds = bool(LABEL_WORD.search(stem)), bool(CHANNEL_WORD.search(stem))
-    return *kinds, not video.is_numbered, len(stem), suffix == ".png"
+def _select_frames(sequences: Sequence[FrameSequence]) -> list[FrameSequence]:
+    """Return the sequence that looks most like frames, followed by those that do not merely accompany it."""
+    stems = {each.stem for each in sequences if each.is_numbered}
+    ranks = {each: _rank_as_frames(each, stems) for each in sequences}
+    numbers = {each: set(read_numbers(original_names(each.frames))) for each in sequences}
+    best, *others = sorted(sequences, key=lambda each: (ranks[each], each.pattern.endswith(".png")))
+    videos = [best]
+    for each in others:
+        is_named = any(
+            kind.search(each.stem) and not kind.search(best.stem) for kind in (LABEL_WORD, CHANNEL_WORD)
+        )
+        is_extension = each.stem.startswith(tuple(video.stem for video in videos))
+        is_parallel = bool(numbers[each] & numbers[best]) and ranks[each][1:] > ranks[best][1:]
+        is_stray = best.is_numbered and not each.is_numbered
+        if not (is_named or is_extension or is_parallel or is_stray):
+            videos.append(each)
+    return videos
+
+
+def _rank_as_frames(sequence: FrameSequence, stems: Collection[str]) -> tuple[bool, ...]:
+    """Return the signs that a sequence does not hold the frames, starting with the strongest."""
+    stem, is_flat, is_gray = sequence.stem, False, False
+    with suppress(Exception), Image.open(sequence.frames[len(sequence.frames) // 2]) as image:
+        is_gray = len(image.getbands()) == 1  # A damaged file is reported when it is segmented.
+        is_flat = image.convert("I" if is_gray else "RGB").getcolors(_MAX_MASK_COLORS) is not None
+    return (
+        len(sequence.frames) == 1 or not sequence.is_numbered,
+        _is_named_as_map(sequence.frames[0]),
+        is_flat,
+        bool(LABEL_WORD.search(stem) or CHANNEL_WORD.search(stem)),
+        not FRAME_WORD.search(stem) and not any(word in stem.lower() for word in IMAGE_WORDS),
+        any(stem[:end] in stems for end in range(len(stem))),
+        is_gray,
+    )
+
+
+def _is_named_as_map(file: Path) -> bool:
+    """Return True for the name of a depth map or a label map. Words such as `segment` occur in titles too."""
+    return bool(DEPTH_WORD.search(file.stem) or (LABEL_WORD.search(file.stem) and file.suffix == ".png"))

@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -13,12 +13,12 @@ from scipy.ndimage import distance_transform_edt
 
 from lib.files.atomic import real_path
 from lib.files.images import check_header
+from lib.files.kinds import FRAME_OR_EXTRA_WORD, words_of
 from lib.files.listing import list_folders, list_visible
-from lib.files.numbering import counter_of, has_gaps, in_order, numbers_of
-from lib.files.pairing import select_files
+from lib.files.numbering import counter_of, has_gaps, in_order, numbers_of, original_names, read_numbers
 from lib.files.pillow import read_wide_colors
 from lib.files.reading import named_errors
-from lib.files.sequences import FrameSequence
+from lib.files.sequences import FrameSequence, videos_of
 from lib.optflow.consistency import invert_flow
 from lib.preprocessing.flow import mark_unknown
 from lib.runtime.errors import InputError, size_text
@@ -146,8 +146,16 @@ def find_flow_files(
         forward_files = sorted({*files} - {*backward_files})
     else:
         forward_files, backward_files = _list_flow_files(forward), _list_flow_files(backward)
-    own = (select_files(files, video) if video else files for files in (forward_files, backward_files))
-    return FlowFolder(forward, *map(_in_order, own))
+    if video:
+        forward_files, backward_files = (
+            _select_files(forward_files, video),
+            _select_files(backward_files, video),
+        )
+        if not forward_files:
+            raise InputError(
+                f"{forward} holds the flow of other videos, but not of {video.folder / video.pattern}"
+            )
+    return FlowFolder(forward, _in_order(forward_files), _in_order(backward_files))
 
 
 def direction_folders(folder: Path) -> list[Path]:
@@ -253,6 +261,24 @@ def _list_flow_files(folder: Path) -> list[Path]:
     found = f"only {', '.join(others)} files" if others else "no files"
     advice = "; 8-bit images are visualizations, not flow" if {".png", ".jpg"} & {*others} else ""
     raise InputError(f"{folder} holds {found}, but flow must be .flo, .npy or 16-bit KITTI .png{advice}")
+
+
+def _select_files(files: Sequence[Path], video: FrameSequence) -> list[Path]:
+    """Return the files that are named after a video, such as hall_0001.flo, or all files if none is."""
+    words = partial(words_of, kinds=FRAME_OR_EXTRA_WORD)
+    folder, title, stems = words(video.name), words(video.title), original_names(files)
+    n_numbers = len(words(original_names(video.frames)[0])) - len(title)
+    if len(files) > 1 and all(
+        len(each) > 1 and abs(each[-1] - each[-2]) == 1 for each in read_numbers(stems)
+    ):
+        n_numbers += 1  # 001_002.flo is named after both of its frames.
+    names = [words(stem)[: -n_numbers or None] for stem in stems]
+    own = next((name for name in (folder + title, title, folder) if name and name in names), None)
+    if own is None and names and all(names):
+        titles = {words(each.title) for each in videos_of(video.frames, files).values()}
+        if not titles.isdisjoint(names):  # The files belong to the other videos in the folder of the frames.
+            return []
+    return [file for file, name in zip(files, names, strict=True) if own in (None, name)]
 
 
 def _in_order(files: Sequence[Path]) -> list[Path]:

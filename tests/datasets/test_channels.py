@@ -283,15 +283,14 @@ def test_suggested_option_fits_all_scenes(tmp_path, monkeypatch, layout):
     assert suggested_files(images, "sun") == depths
 
 
-def test_path_within_one_scene_leads_to_a_pattern(tmp_path, monkeypatch):
+def test_pattern_for_the_only_file_of_each_scene(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     images, depths, others = write_scenes(
         "{scene}/rgb/{idx}.jpg", "{scene}/depth/9{idx}.png", "{scene}/ir.png"
     )
-    for place in ("depth", f"{SUN_SCENES[1]}/depth"):
-        assert suggested_files(images, place) == depths
-    for place in ("ir.png", str(others[2])):
-        assert suggested_files(images, place) == others
+    with pytest.raises(InputError, match=r"give a pattern such as 'scenes/\*\*/depth'"):
+        find_channels(images, ["depth"])
+    assert [extra.files[0] for extra in find_channels(images, ["sun/**/ir.png"])] == others
     depths[0].unlink()
     assert [extra.files for extra in find_channels(images, ["sun/**/depth"])] == [
         [],
@@ -301,9 +300,9 @@ def test_path_within_one_scene_leads_to_a_pattern(tmp_path, monkeypatch):
 
 def test_other_files_of_scenes_among_the_images(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    images, _, others = write_scenes(*SCENE_LAYOUTS["SUN RGB-D"])
-    with pytest.raises(InputError, match=r"give the images as 'sun/\*\*/image/\*'$"):
-        find_channels(images + others, ["sun/**/depth"])
+    images, depths, others = write_scenes(*SCENE_LAYOUTS["SUN RGB-D"])
+    extras = find_channels(images + others, ["sun/**/depth"])
+    assert [extra.files for extra in extras] == [[file] for file in depths] + [[]] * len(others)
 
 
 @pytest.mark.parametrize("ending", ["", "/{name}.png"])
@@ -340,8 +339,10 @@ def test_channels_of_a_video_file(tmp_path, numbers, every, expected):
 def test_two_files_per_frame_of_a_video_file(tmp_path):
     depths = [write(tmp_path / f"{idx}_depth.npy", VALUES) for idx in range(2)]
     for idx in range(2):
-        write(tmp_path / f"{idx}_vis.png", VALUES)
-    with pytest.raises(InputError, match=r"same frame; choose: `extra` '.*/\{name\}_depth\.npy', or"):
+        write(tmp_path / f"{idx}_ir.png", VALUES)
+    with pytest.raises(
+        InputError, match=r"several files match 00000; choose: `extra` '.*/\{name\}_depth\.npy', or"
+    ):
         find_frame_channels(tmp_path / "clip.mp4", 4, [str(tmp_path)])
     extras = find_frame_channels(tmp_path / "clip.mp4", 2, [f"{tmp_path}/{{name}}_depth.npy"])
     assert [extra.files[0] for extra in extras] == depths

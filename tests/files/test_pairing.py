@@ -1,15 +1,21 @@
 """The rule that pairs frames with files, and the order of frames."""
 
 import logging
+import tempfile
 import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from hypothesis import given, settings, strategies as st
 
+from lib.annotations.labels import find_labels
 from lib.datasets.channels import find_channels, find_frame_channels
+from lib.datasets.constraints import find_frame_labels, find_known_in_frames
 from lib.files.numbering import in_order
-from lib.files.pairing import Rule, pair_images, pair_sequence, pair_video
+from lib.files.pairing import Rule, pair_files
+from lib.files.places import Claim
+from lib.files.sequences import name_frames
 from lib.runtime.errors import InputError
 
 START = 1_700_000_000
@@ -30,6 +36,17 @@ def touch(files):
     for file in files:
         file.open("w").close()
     return files
+
+
+def pair_images(images, source):
+    return {extra.image: extra.files[0] for extra in find_channels(images, [source]) if extra.files}
+
+
+def pair_frames(frames, files):
+    """Return the file of each frame or None, and the rules."""
+    pairs = pair_files(frames, [Claim("depth" / file) for file in files], are_labels=False, by_order=True)
+    found = [Path(pairs[frame].claims[0].file.name) if frame in pairs else None for frame in frames]
+    return found, {match.rule for match in pairs.values()}
 
 
 def seconds(indices, delay=0.0):
@@ -111,9 +128,9 @@ SEQUENCES = {  # frames, files, the index of each frame's file, and the rule
 
 @pytest.mark.parametrize(("frames", "files", "indices", "rule"), SEQUENCES.values(), ids=SEQUENCES)
 def test_rule(frames, files, indices, rule):
-    pairing = pair_sequence(frames, files)
-    assert pairing.files == [None if idx is None else files[idx] for idx in indices]
-    assert rule in (pairing.rule, None)
+    found, rules = pair_frames(frames, files)
+    assert found == [None if idx is None else files[idx] for idx in indices]
+    assert rules == {rule} - {None}
 
 
 @pytest.mark.parametrize(
@@ -127,7 +144,7 @@ def test_rule(frames, files, indices, rule):
     ],
 )
 def test_gaps_in_the_files_of_a_video_file(numbers, expected):
-    files = pair_video(6, named("{}", numbers)).files
+    files, _ = pair_frames(name_frames(Path("clip.mp4"), 6), named("{}", numbers))
     assert [file and int(file.stem) for file in files] == expected
 
 
@@ -152,7 +169,9 @@ def test_single_frame_is_paired_like_its_folder(caplog):
     frames = touch(named("rgb/{:.6f}", seconds(range(5))))
     files = touch(named("depth/{:.6f}", seconds([0, 1, 3, 4], 0.004)))
     assert pair_images(frames[3:4], "depth") == {frames[3]: files[2]}
-    assert f"paired {frames[3]} with {files[2]} by nearest timestamp" in caplog.messages
+    assert (
+        f"paired {frames[3]} with {files[2]} by nearest timestamp; 1 of 1 not paired by name" in caplog.text
+    )
     with pytest.raises(InputError, match="match neither by name, nor by frame number, timestamp or position"):
         find_channels(frames[2:3], ["depth"])
 
@@ -209,8 +228,8 @@ def test_a_scene_without_depth_gets_none_from_another_scene(lacking, scene, othe
     without, frames = (touch(named(f"rgb/{name}/{{}}", range(3))) for name in (lacking, scene))
     files, others = (touch(named(f"depth/{name}/{{}}", range(3))) for name in (scene, other))
     assert pair_images([*without, *frames], "depth") == dict(zip(frames, files, strict=True))
-    with suppress(InputError):  # If two other scenes are equally similar, the source is rejected.
-        assert pair_images(without, "depth") == {}
+    with pytest.raises(InputError, match="3 of 3 images have no extra channels"):
+        pair_images(without, "depth")
     assert pair_images(without, f"depth/{other}") == dict(zip(without, others, strict=True))
 
 
@@ -220,3 +239,125 @@ def test_folders_of_one_scene_may_differ_in_a_word(monkeypatch):
     frames = touch(named("rgb/take1_left/{}", range(3))) + touch(named("rgb/take2_left/{}", range(3)))
     files = touch(named("depth/take1_gt/{}", range(3))) + touch(named("depth/take2_gt/{}", range(3)))
     assert pair_images(frames, "depth") == dict(zip(frames, files, strict=True))
+
+
+def test_depth_with_another_title_gets_a_warning(caplog):
+    frames, files = touch(named("rgb/cam_{}", range(2))), touch(named("depth/zed_{}", range(2)))
+    assert list(pair_images(frames, "depth").values()) == files
+    assert "their words differ" in caplog.text
+
+
+@pytest.mark.parametrize("video", ["clip", "clip.mp4"])
+@pytest.mark.parametrize(
+    ("mask", "source"),
+    [
+        ("masks/{:05}", "masks"),
+        ("masks/{:05}", "masks/00003.png"),
+        ("masks/clip/001/{:04}", "masks"),
+        ("masks/clip_{}", "masks"),
+        ("masks/mask_1_{:06}", "masks"),
+        ("masks/car{}", "masks/car{name}.png"),
+        ("clip/{:05}_mask", "clip"),
+        ("clip/{:05}", "clip"),
+    ],
+)
+def test_labels_of_one_frame_of_a_video(video, mask, source):
+    touch([Path(f"clip/{idx:05}.jpg") for idx in range(5)] if video == "clip" else [Path(video)])
+    (file,) = touch(named(mask, [3]))
+    found = find_frame_labels([source], Path(video), 5)
+    assert list(found) == [3]
+    assert find_known_in_frames([source], Path(video), 5, parameter="within")[3][0].file == file
+    assert [label.file for label in found[3]] == [file]
+
+
+def test_only_constraints_of_a_video_file_may_count_from_1():
+    files = touch(named("masks/{}", [1, 2, 3]))
+    known = find_known_in_frames(["masks"], Path("clip.mp4"), 3, parameter="within")
+    assert [labels[0].file for labels in known] == files
+    with pytest.raises(InputError, match="shifted"):
+        find_frame_labels(["masks"], Path("clip.mp4"), 3)
+
+
+# Each layout has the paths of an image and of its file, given a scene {s} and a name {n}, and their source.
+LAYOUTS = [
+    ("images/{s}/{n}", "gt/{s}/{n}", "gt"),
+    ("{s}/images/{n}", "{s}/gt/{n}", "*/gt"),
+    ("{s}/{n}", "{s}_GT/{n}", "*_GT"),
+    ("images/{s}_{n}", "gt/{s}_{n}", "gt"),
+    ("images/{s}/{n}", "gt/{s}_{n}", "gt"),
+    ("images/{s}_{n}", "gt/{s}/{n}", "gt"),
+]
+SCENES = [
+    ("hall", "road", "yard"),
+    ("hall", "hall_2", "hall_day"),
+    ("s1", "s2", "s10"),
+    ("01", "02", "10"),
+    ("000003", "000010", "000011"),
+    ("train", "val", "test"),
+    ("ir", "forward", "face_mask"),
+    ("a", "b", "猫"),
+    ("2024-01-02", "2024-02-01", "2024-02-02"),
+]
+NAMES = [("{}", "{}"), ("{:05}", "{:05}"), ("frame_{:04}", "{:06}"), ("t{:03}", "man_seg{:03}")]
+DATASETS = st.tuples(
+    st.sampled_from(LAYOUTS),
+    st.sampled_from(SCENES).flatmap(st.permutations),
+    st.sampled_from(NAMES),
+    st.sampled_from([(0, 1, 2), (1, 2, 3), (10, 11)]),
+    st.integers(1, 2),
+)
+
+
+def write_dataset(root, layout, scenes, names, numbers, n_complete):
+    """Return the file of each image, and the source. Only the first `n_complete` scenes keep their files."""
+    own = {}
+    for scene in scenes:
+        for number in numbers:
+            image, file = (
+                path.format(s=scene, n=name.format(number))
+                for path, name in zip(layout[:2], names, strict=True)
+            )
+            own[Path(root, f"{image}.jpg")] = (
+                Path(root, f"{file}.png") if scene in scenes[:n_complete] else None
+            )
+    touch([*own, *filter(None, own.values())])
+    return own, str(Path(root, layout[2]))
+
+
+def pair_truth(images, source):
+    found = find_labels(images, [source], is_truth=True)
+    return {image: [label.file for label in labels] for image, labels in found.items()}
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(dataset=DATASETS)
+def test_a_scene_without_files_never_gets_those_of_another(dataset):
+    with tempfile.TemporaryDirectory() as root:
+        own, source = write_dataset(root, *dataset)
+        lacking = [image for image in own if own[image] is None]
+        for images in (list(own), lacking, lacking[-1:]):
+            assert all(files == [own[image]] for image, files in pair_truth(images, source).items())
+            with suppress(InputError):  # No image has a file.
+                assert pair_images(images, source).items() <= own.items()
+
+
+@settings(max_examples=50, derandomize=True, deadline=None)
+@given(dataset=DATASETS)
+def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
+    with tempfile.TemporaryDirectory() as root:
+        own, source = write_dataset(root, *dataset)
+        together = pair_truth(list(own), source)
+        for image in own:
+            assert pair_truth([image], source).get(image) == together.get(image)
+
+
+@pytest.mark.integration
+def test_the_time_grows_linearly_with_the_number_of_scenes():
+    def measure(n_scenes):
+        images = [Path(f"rgb/scene{idx}/cam_{n}.jpg") for idx in range(n_scenes) for n in range(2)]
+        claims = [Claim(Path(f"depth/scene{2 * idx}/zed_0.png")) for idx in range(n_scenes)]
+        start = time.process_time()
+        assert len(pair_files(images, claims, are_labels=False, by_order=True)) == n_scenes // 2
+        return time.process_time() - start
+
+    assert measure(2000) < 30 * measure(200)  # A comparison of all scenes would take 100 times as long.
