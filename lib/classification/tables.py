@@ -1,7 +1,6 @@
 """Measure the classes and the objects of an image, and write them as tables."""
 
 import csv
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -9,12 +8,9 @@ from typing import Any
 import numpy as np
 
 from lib.files.atomic import atomic_path
+from lib.outputs.spreadsheets import as_text
 
 Table = dict[str, Any]  # the columns for one image, each with one entry per row
-
-# A spreadsheet takes these names for a formula, a number, a date or a truth value.
-_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
-_NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
 
 
 def average(labels: np.ndarray, n_labels: int, maps: Mapping[str, np.ndarray]) -> Table:
@@ -41,8 +37,4 @@ def write_table(tables: Mapping[str, Table], path: Path) -> None:
         for image, table in tables.items():
             for values in zip(*table.values(), strict=True):
                 row = dict(zip(table, values, strict=True))
-                writer.writerow(row | {"image": _as_text(image), "class": _as_text(row["class"])})
-
-
-def _as_text(name: str) -> str:
-    return f"'{name}" if _NOT_TEXT.fullmatch(name) else name
+                writer.writerow(row | {"image": as_text(image), "class": as_text(row["class"])})
