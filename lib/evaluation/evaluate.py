@@ -69,6 +69,7 @@ from lib.metrics.definitions import (
     score_label_maps,
 )
 from lib.outputs.label_sheet import draw_labels
+from lib.outputs.pair_table import write_pairs
 from lib.runtime.errors import LOST_WORKER, RunError
 from lib.runtime.notices import hides_progress
 from lib.runtime.ranks import gather, is_first_rank, n_ranks, on_first_rank
@@ -135,7 +136,9 @@ def run_evaluation(
     if out_dir:
         opening = partial(open_results, out_dir, record, resume=resume, overwrite=overwrite)
         record, done = on_first_rank(opening)
-        on_first_rank(partial(draw_labels, {each.name: each.dataset for each in sets}, out_dir))
+        datasets = {each.name: each.dataset for each in sets}
+        on_first_rank(partial(write_pairs, datasets, out_dir, are_splits=False))
+        on_first_rank(partial(draw_labels, datasets, out_dir))
         # A resumed evaluation keeps its stored settings, because earlier versions called SLIC only once per
         # image.
         methods = [

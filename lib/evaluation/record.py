@@ -17,6 +17,7 @@ from lib.evaluation.label_folders import LabelFolder
 from lib.evaluation.methods import N_TRIES
 from lib.evaluation.tables import to_json, write_text
 from lib.files.atomic import name_failed_write, prepare_out_dir
+from lib.outputs.pair_table import PAIR_TABLE
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 from lib.runtime.ranks import is_first_rank
@@ -154,6 +155,8 @@ def open_results(
     for path in (*present, *(out_dir / PICTURES).iterdir()):
         if path in present or path.name.startswith(starts):
             path.unlink()
+    if present:  # Otherwise, the table is that of a training run in the same folder.
+        (out_dir / PAIR_TABLE).unlink(missing_ok=True)
     write_text(out_dir / RECORD, json.dumps(record, indent=2) + "\n")
     return record, []
 

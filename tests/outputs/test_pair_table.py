@@ -1,0 +1,39 @@
+"""The table in which users check which files belong together."""
+
+import csv
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+import eval_base_model
+import lib
+from lib.outputs.pair_table import write_pairs
+
+
+def write(root, *names):
+    for name in names:
+        Path(root, name).parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(255 * np.tri(20, 31, dtype=np.uint8)).save(root / name)
+
+
+def read_rows(folder):
+    with (folder / "pairs.csv").open(encoding="utf-8-sig") as file:
+        return list(csv.reader(file))
+
+
+def test_an_evaluation_lists_its_samples(tmp_path):
+    write(tmp_path / "data", "train/a.jpg", "train/a.png", "test/猫.jpg", "test/猫.0.png", "test/猫.1.png")
+    options = ["--base_model_weights=none", "--nspix=4", "--nworkers=0", "--metrics=asa"]
+    eval_base_model.main([f"--data_root={tmp_path / 'data'}", f"--out_dir={tmp_path / 'out'}", *options])
+    assert read_rows(tmp_path / "out") == [
+        ["split", "video", "image", "ground_truth", "extra"],
+        ["test", "", "test/猫.jpg", "test/猫.0.png; test/猫.1.png", ""],
+    ]
+
+
+def test_names_stay_text_in_a_spreadsheet(tmp_path):
+    write(tmp_path, "=a/007/1.jpg", "masks/007/1.png", "depth/007/1.png")
+    dataset = lib.FolderDataset(tmp_path, channels={"places": [str(tmp_path / "depth")]}, flow_paths=[])
+    write_pairs({"val": dataset}, tmp_path, are_splits=True)
+    assert read_rows(tmp_path)[1] == ["val", "'007", "'=a/007/1.jpg", "masks/007/1.png", "depth/007/1.png"]
