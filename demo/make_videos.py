@@ -1,7 +1,7 @@
 """Generate videos of camouflaged fish in front of waving ground, to try training a flow model.
 
 Examples:
-  python demo/make_videos.py videos
+  python demo/make_videos.py fish
 
 videos/train, videos/val and videos/test get frames such as images/VIDEO/00001.jpg. Each video has three
 frames, and the middle one has an instance mask, masks/VIDEO/00001.png.

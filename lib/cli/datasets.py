@@ -33,6 +33,10 @@ def open_training_sets(
     elif val_set is not None:
         train_set = take_split(dataset, "training", FOR_TRAINING)
         val_set = take_split(val_set, "validation", FOR_TUNING)
+        used = {file.resolve() for file in (*train_set.image_files, *val_set.image_files)}
+        images = zip(dataset.image_files, lib.find_splits(dataset), strict=True)
+        if any(split == VAL and file.resolve() not in used for file, split in images):
+            logger.warning("skipped the val split of %s, because --val_data_root replaces it", dataset.root)
     else:
         split = lib.choose_split(dataset, FOR_TRAINING)
         if split != VAL and VAL in lib.find_splits(dataset):

@@ -83,7 +83,9 @@ def select_splits(dataset: FolderDataset, **splits_by_task: Collection[str]) -> 
             f"the test split with {count_text(splits.count(TEST), 'image')} is reserved for evaluation"
         )
     if UNSPLIT in unused:
-        clauses.append(f"skipped {count_text(splits.count(UNSPLIT), 'image')} outside the split folders")
+        text = "skipped %s outside the split folders, such as %s; move them into train, val or test"
+        first = dataset.image_files[splits.index(UNSPLIT)]
+        logger.warning(text, count_text(splits.count(UNSPLIT), "image"), first)
     if any(splits):
         logger.info("%s: %s", dataset.root, "; ".join(clauses))
     return subsets

@@ -95,7 +95,7 @@ class FusionCrops(TrainingCrops):
         n_read = min(len(dataset), n_crops, n_crops // _CROPS_PER_EXAMPLE + 2 * _N_STREAMS)
         if n_read < len(dataset):
             text = "the run samples up to %d of the %d training images; a higher `n_steps` samples more"
-            logger.info(text, n_read, len(dataset))
+            logger.warning(text, n_read, len(dataset))
 
     @cached_property
     def model(self) -> FusionSSNModel:
