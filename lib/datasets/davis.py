@@ -12,7 +12,7 @@ from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.listing import list_folders, list_visible, read_lines
 from lib.files.sequences import list_in_order
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
-from lib.optflow.sources import FlowOfFrame
+from lib.optflow.sources import FlowOfFrame, FlowSettings
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.notices import log_once
@@ -209,7 +209,8 @@ def _flows_of_video(archive: FlowArchive, frames: list[Path], shape: tuple[int, 
     if archive.n_frames != len(frames):
         raise InputError(f"{archive.path} has flow for {archive.n_frames} frames; expected {len(frames)}")
     original = None if archive.frame_shape == shape else read_image_shape(frames[0])
-    flows = [FlowOfFrame(archive, idx, archive.files, stretched_from=original) for idx in range(len(frames))]
+    settings = FlowSettings(preset="")  # Stored flow is not estimated.
+    flows = [FlowOfFrame(archive, idx, archive.files, settings, original) for idx in range(len(frames))]
     if original is not None:
         flows[0].read(shape)  # Flow that does not fit is reported now, not in the middle of a run.
     return flows

@@ -72,7 +72,7 @@ def speed(video, time, direction):
 
 def open_videos(root="data", flow=(), **options):
     dataset = lib.FolderDataset(Path(root), flow_paths=list(map(str, flow)), **options)
-    lib.add_flow(dataset, lib.FlowSettings(list(map(Path, flow))))
+    lib.add_flow(dataset, lib.FlowSettings("medium", list(map(Path, flow))))
     return dataset
 
 

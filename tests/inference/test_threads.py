@@ -122,7 +122,7 @@ def test_threads_read_only_a_few_frames_ahead():
     remaining = iter(20 * FRAMES)
     video = Video("clip", np.arange(141), lambda: map(accept_image, remaining))
     results = segment_frames(
-        Segmenter.from_checkpoint("none"), video, FrameFiles(), FlowSettings(), [12], temporal=True
+        Segmenter.from_checkpoint("none"), video, FrameFiles(), FlowSettings("medium"), [12], temporal=True
     )
     next(results)
     results.close()

@@ -78,7 +78,7 @@ def test_layouts_of_folders(tmp_path, frames, caplog, suffix, forward, backward,
                 path = write_flow(tmp_path / f"{name.format(idx)}{suffix}", *motion)
                 Image.new("RGB", SHAPE[::-1]).save(path.with_name(f"v{path.stem}.png"))
     expected = [1, -2, -1, 2.25 if backward else 2]
-    settings = FlowSettings([tmp_path / folder for folder in given])
+    settings = FlowSettings("medium", [tmp_path / folder for folder in given])
     for flow in (
         import_flow(*given).read_frame(1),
         open_video_flow(settings, open_video(frames[0].parent)).read_frame(1),
@@ -97,12 +97,12 @@ def test_one_file_for_one_image(tmp_path, frames, stored, factor):
         write_flow(tmp_path / "b.npy", 0, -2, stored),
     )
     for files, expected in (([forward], [1, 3, -1, -3]), ([forward, backward], [1, 3, 0, -2])):
-        (flow,) = flows_of_images(frames[:1], FlowSettings(files))
+        (flow,) = flows_of_images(frames[:1], FlowSettings("medium", files))
         np.testing.assert_allclose(flow.read(SHAPE), np.full((*SHAPE, 4), factor * np.array(expected)))
     with pytest.raises(InputError, match=r"f\.flo is \d+x\d+, but the image is .*; rotate it like the image"):
         flow.read(stored[::-1])
     with pytest.raises(InputError, match="is the flow of one image; give a folder"):
-        flows_of_images(frames, FlowSettings([forward]))
+        flows_of_images(frames, FlowSettings("medium", [forward]))
 
 
 def write_pan(folder, numbers):
@@ -116,7 +116,7 @@ def write_pan(folder, numbers):
 
 def read_speeds(frames, *folders, as_file=False):
     """Return the forward and backward dx of each frame, which must not depend on how frames are given."""
-    settings, video = FlowSettings(folders), open_video(frames[0].parent)
+    settings, video = FlowSettings("medium", folders), open_video(frames[0].parent)
     stored = open_video_flow(settings, replace(video, files=()) if as_file else video)
     speeds = [stored.read_frame(idx)[20, 30, 1::2].tolist() for idx in range(len(frames))]
     assert speeds == [flow.read(SHAPE)[20, 30, 1::2].tolist() for flow in flows_of_images(frames, settings)]
@@ -168,16 +168,16 @@ def test_unrelated_images_use_only_their_own_flow(tmp_path):
     )
     for idx in range(3):
         write_flow(tmp_path / f"flow/{idx}.flo", 0, 3 + idx)
-    flows = flows_of_images(images, FlowSettings([tmp_path / "flow"]))
+    flows = flows_of_images(images, FlowSettings("medium", [tmp_path / "flow"]))
     assert [flow.read(SHAPE)[20, 30, 1::2].tolist() for flow in flows] == [[3, -3], [4, -4], [5, -5]]
 
 
 def test_flow_of_a_shorter_video_is_rejected(tmp_path):
     frames = write_pan(tmp_path, range(3))
     with pytest.raises(InputError, match=r"holds 3 flow files, .* but pan has 7 frames; expected 6 or 7"):
-        open_video_flow(FlowSettings([tmp_path / "flow"]), open_video(frames[0].parent))
+        open_video_flow(FlowSettings("medium", [tmp_path / "flow"]), open_video(frames[0].parent))
     with pytest.raises(InputError, match=r"none of them matches .*5\.png"):
-        flows_of_images(frames[5:6], FlowSettings([tmp_path / "flow"]))
+        flows_of_images(frames[5:6], FlowSettings("medium", [tmp_path / "flow"]))
 
 
 def test_hdf5_never_rounds_flow(tmp_path, monkeypatch):
@@ -256,7 +256,7 @@ def test_inconsistent_flow_gets_a_warning(tmp_path, caplog, backward, cause):
 def test_flow_that_does_not_match_the_frames_gets_a_warning(tmp_path, frames, caplog, motion):
     for idx in range(2):
         write_flow(tmp_path / f"flow/{idx}.npy", *motion)
-    flows_of_images(frames, FlowSettings([tmp_path / "flow"]))
+    flows_of_images(frames, FlowSettings("medium", [tmp_path / "flow"]))
     assert "does not match the motion in clip" in caplog.text
 
 

@@ -157,18 +157,18 @@ def test_flow_of_another_video_is_not_kept(tmp_path, has_checksum):
 
 def test_flow_of_single_images(clip, tmp_path):
     images = [clip[1], clip[11], clip[0]]  # 1.png lies before 2.png, not before 10.png
-    flows = flows_of_images(images)
+    flows = flows_of_images(images, FlowSettings("medium"))
     for flow, has_next, has_last in zip(flows, (1, 0, 1), (1, 1, 0), strict=True):
         expected = [*has_next * MOTION, *-has_last * MOTION]
         assert np.abs(flow.read((210, 260))[INSIDE] - expected).max() < 0.5
     path = write_archive(tmp_path / "optflow_gma_clip.h5", np.zeros((2, 11, 210, 260, 2), np.float16))
-    (flow,) = flows_of_images([clip[11]], FlowSettings([tmp_path]))
+    (flow,) = flows_of_images([clip[11]], FlowSettings("medium", [tmp_path]))
     assert str(flow) == f"{path}, frame 11: flow to the previous frame only, as this is the last frame"
     with pytest.raises(InputError, match="is 260x210, but the image is 21x26"):
         flow.read((26, 21))
     clip[10].unlink()
     with pytest.raises(InputError, match=r"covers 12 frames, but .*clip holds 11 \.png files"):
-        flows_of_images([clip[0]], FlowSettings([path]))
+        flows_of_images([clip[0]], FlowSettings("medium", [path]))
 
 
 def test_shot_changes_and_repeated_frames_give_no_flow(tmp_path):
@@ -209,7 +209,7 @@ def test_equal_frames_without_data_in_places_have_no_flow(tmp_path):
     for idx in range(3):
         values[100, 100] = 4000 if idx == 1 else 1000
         write_geotiff(tmp_path / f"{idx}.tif", values, nodata=65535)
-    for flow in flows_of_images(sorted(tmp_path.glob("*.tif"))):
+    for flow in flows_of_images(sorted(tmp_path.glob("*.tif")), FlowSettings("medium")):
         assert np.abs(flow.read(values.shape[:2])).mean() < 0.01
 
 

@@ -311,7 +311,7 @@ def test_a_frame_without_any_neighbor_is_rejected(capsys):
 def test_fully_annotated_videos_are_accepted_and_gaps_are_reported(numbers, n_warnings, caplog):
     write_video("bay", make_still_scene(3, 2), numbers, numbers=numbers)
     dataset = open_videos()
-    lib.add_flow(dataset, lib.FlowSettings())
+    lib.add_flow(dataset, lib.FlowSettings("medium"))
     assert np.median(dataset[1].extra[20:50, 2:32], axis=(0, 1)) == pytest.approx([0, 2, 0, -2], abs=0.3)
     assert len(warnings_in(caplog)) == n_warnings
 
