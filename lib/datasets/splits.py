@@ -119,14 +119,17 @@ def separate(train_set: Any, val_set: Any, *, only_warns: bool = False) -> Split
     """
     if not isinstance(train_set, FileDataset) or not isinstance(val_set, FileDataset):
         return Split(train_set, val_set, is_disjoint=train_set is not val_set)
-    n_copies = sum(_find_shared(train_set, val_set, with_videos=False))
+    given = train_set, val_set
+    n_copies = sum(_find_copies(train_set, val_set))
     if n_copies and not only_warns:
         given_sizes = len(train_set), len(val_set)
         train_set, val_set = next(pair for pair in _list_divisions(train_set, val_set) if all(map(len, pair)))
         if (len(train_set), len(val_set)) != given_sizes:
             text = "training and validation share %s; training now uses %d, and validation %d"
             logger.warning(text, count_text(n_copies, "identical image"), len(train_set), len(val_set))
-    n_shared = sum(_find_shared(train_set, val_set, with_videos=True))
+    # A removed copy still shows that its video is in the other set.
+    scenes = find_scenes(train_set, val_set, *(given if n_copies else ()))[: len(train_set) + len(val_set)]
+    n_shared = int(np.isin(scenes[: len(train_set)], scenes[len(train_set) :]).sum())
     if n_shared:
         text = (
             "the validation set has the same image or a video of the same name for %s, so the result may be "
@@ -148,13 +151,13 @@ def _list_divisions(
 
 
 def _without_copies(dataset: FileDataset, other: FileDataset) -> FileDataset:
-    is_copy = _find_shared(dataset, other, with_videos=False)
+    is_copy = _find_copies(dataset, other)
     return dataset.subset([idx for idx in range(len(dataset)) if not is_copy[idx]])
 
 
-def _find_shared(dataset: FileDataset, other: FileDataset, *, with_videos: bool) -> list[bool]:
-    """Return for each image whether the `other` dataset has a copy of it, or `with_videos` its video."""
-    scenes = find_scenes(dataset, other, with_videos=with_videos)
+def _find_copies(dataset: FileDataset, other: FileDataset) -> list[bool]:
+    """Return for each image whether the `other` dataset has a copy of it."""
+    scenes = find_scenes(dataset, other, with_videos=False)
     return np.isin(scenes[: len(dataset)], scenes[len(dataset) :]).tolist()
 
 

@@ -225,9 +225,9 @@ def test_the_choice_of_several_labels_is_ready_to_copy(tmp_path, monkeypatch, fi
 
 
 def test_two_photos_of_one_name_end_the_run(tmp_path):
-    for file, number in parse("left/a.png right/a.png labels/a.png=1").items():
+    for file, number in parse("visible/a.png thermal/a.png labels/a.png=1").items():
         write(tmp_path / file, number)
-    with pytest.raises(InputError, match=r"left/a\.png and right/a\.png have the same name"):
+    with pytest.raises(InputError, match=r"thermal/a\.png and visible/a\.png have the same name"):
         read(tmp_path)
 
 

@@ -104,6 +104,7 @@ def test_a_copied_frame_is_the_only_one_of_its_video_that_is_not_trained_on():
     data = lib.prepare_data(lib.FolderDataset(Path("data")), {"val": lib.FolderDataset(Path("val"))})
     frames = [f"{name}_{idx}" for name in ("bus", "car", "van") for idx in range(4)]
     assert data.train_set.image_names == [frame for frame in frames if frame != "car_2"]
+    assert not data.is_disjoint  # The other frames of its video are trained on.
 
 
 def test_the_frames_of_a_single_video_are_divided_but_not_disjoint():
