@@ -3,7 +3,7 @@
 Examples:
   python demo/make_videos.py fish
 
-videos/train, videos/val and videos/test get frames such as images/VIDEO/00001.jpg. Each video has three
+fish/train, fish/val and fish/test get frames such as images/VIDEO/00001.jpg. Each video has three
 frames, and the middle one has an instance mask, masks/VIDEO/00001.png.
 """
 

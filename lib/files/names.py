@@ -82,8 +82,10 @@ def _is_title(claim: Claim, reading: _Reading, titles: Collection[Words], index:
 
 def _keys_of(name: str, kinds: re.Pattern[str]) -> list[Hashable]:
     """Return a name from its most to its least exact form. macOS stores accents as separate characters."""
-    spelled, words = spell(name, kinds), words_of(name, kinds)
-    return [normalize("NFC", name), ("", *spelled), words] if words else [normalize("NFC", name)]
+    keys: list[Hashable] = [normalize("NFC", name)]
+    if spell(name, kinds) or kinds is FRAME_OR_EXTRA_WORD:  # depth.png belongs to color.png.
+        keys += [("with zeros", spell(name, kinds)), words_of(name, kinds)]
+    return keys
 
 
 def _read_name(claim: Claim, kinds: re.Pattern[str]) -> Iterator[_Reading]:
@@ -91,7 +93,8 @@ def _read_name(claim: Claim, kinds: re.Pattern[str]) -> Iterator[_Reading]:
     for folder, stem in map(split, claim.image_paths or [claim.path]):
         for name in (stem, NUMBER.sub("", stem), ADDED_BY_TOOLS.sub("", stem)):
             keys = _keys_of(name, kinds)
-            yield from (_Reading(key, folder) for key in (keys if claim.image_paths else keys[:1]))
+            is_whole = claim.image_paths or not spell(stem, kinds)
+            yield from (_Reading(key, folder) for key in (keys if is_whole else keys[:1]))
     if claim.image_paths:
         return
     stem = normalize("NFC", basename(claim.path))
@@ -116,6 +119,9 @@ def _read_folders(
     """Return the files whose image is named by their folder, such as masks/cat/0.png."""
     formats = {_format_of(image.stem) for image in images}
     scenes = index.subjects | titles | {(), *subjects_in(index.root)[-1:]}
+    n_images = Counter(image.parent for image in images)  # cat/images/cat.png has the masks in cat/masks.
+    single = [image.stem for image in images if n_images[image.parent] == 1]
+    scenes -= {spell(name) for name in single if any(map(str.isalpha, spell(name)))}
     found = {}
     for claim in (claim for claim in claims if not claim.image_paths):
         folder, stem = split(claim.path)

@@ -43,7 +43,7 @@ from lib.files.places import Claim, folder_of
 from lib.files.scenes import are_other_splits, count_shared, keep_best, subject_of
 from lib.files.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
 from lib.files.titles import (
-    have_other_words,
+    is_doubtful,
     match_numbers,
     read_all_numbers,
     read_frame_numbers,
@@ -118,14 +118,17 @@ def pair_files(
     by_name = match_names(candidates, claims, are_labels=are_labels)
     links: _Links = {claim: (_prefer(owners, claim), Rule.NAME) for claim, owners in by_name.items()}
     if len(links) < len(claims) or is_in_video_file(candidates[0]):
-        videos = [video for video in find_videos(candidates) if video.is_numbered]
+        sequences = find_videos(candidates)
+        videos = [video for video in sequences if video.is_numbered]
         groups = group_claims(claims, ANNOTATION_NUMBER if are_labels else "")
         # depth_1.png fits left_1.jpg and right_1.jpg equally, so it belongs to the one that is given.
         ignored = {each for each in others if any(map(str.isalpha, each.stem))}
         _link_by_number(links, videos, groups, ignored, is_strict=not by_order)
-        if by_order:  # The masks of all objects of a frame have one position.
-            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|\D+") if are_labels else groups
-            _link_by_order(links, videos, groups, ignored, may_be_sparse=are_labels)
+        if by_order and are_labels:  # The masks of all objects of a frame have one position.
+            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|\D+")
+            _link_by_order(links, sequences, groups, ignored, may_be_sparse=True)
+        elif by_order:
+            _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
     found: dict[Path, list[Claim]] = defaultdict(list)
     for claim in filter(links.__contains__, claims):
         for image in links[claim][0]:
@@ -150,7 +153,7 @@ def log_pairs(pairs: Mapping[Path, Match]) -> None:
     text += f"; {n_guessed} of {len(pairs)} not paired by name"
     if rule is Rule.POSITION:
         logger.warning("%s; the names differ, so the files are matched in order", text)
-    elif rule is Rule.NUMBER and have_other_words(image, claims[0]):
+    elif rule is not Rule.TIME and is_doubtful(image, claims[0], has_name=rule is Rule.NAME):
         logger.warning("%s; their words differ, so check that they belong together", text)
     else:
         logger.info("%s", text)

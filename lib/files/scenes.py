@@ -81,7 +81,8 @@ class SceneIndex:
         below = os.path.relpath(scene, self.root)
         subjects = tuple(subject for subject in subjects_in(below) if subject in self.subjects)
         equal = [each for each in self._scenes_with.get(subjects, ()) if each in candidates]
-        return equal or self._most_similar(key, tuple(w for w in words_of(below) if w in self._scenes_with))
+        words = tuple(word for word in words_of(below) if word in self._scenes_with)
+        return equal or self._most_similar(key, subjects, words)
 
     def _contradicts(
         self, image: Path, image_scene: str, claim: Claim, scene: str, *, is_number: bool
@@ -115,15 +116,16 @@ class SceneIndex:
                     return True
         return False
 
-    def _rank_by_words(self, key: Hashable, words: Words) -> list[str]:
+    def _rank_by_words(self, key: Hashable, subjects: tuple[Words, ...], words: Words) -> list[str]:
         candidates: Collection[str] = self.images[key]
         for with_word in sorted((self._scenes_with[word] for word in words), key=len):
             if len(candidates) > _MAX_RANKED:
                 fewer, more = sorted([candidates, with_word], key=len)
                 candidates = {scene for scene in fewer if scene in more} or candidates
+        candidates = keep_best({scene: len({*self._subjects[scene]} & {*subjects}) for scene in candidates})
         own = {scene: words_of(scene[len(self.root) :]) for scene in candidates}
         best = keep_best({scene: count_shared(own[scene], words) for scene in candidates})
-        plainest = set(min((own[scene] for scene in best), key=len))  # hall_raw is nearer to hall than hall_2
+        plainest = min((set(own[scene]) for scene in best), key=len)  # hall_raw is nearer to hall than hall_2
         return [scene for scene in best if not plainest < set(own[scene])]
 
     def _are_in_one_series(self, folder: str, other: str) -> bool:
@@ -150,10 +152,10 @@ class SceneIndex:
         paths = set(self._given.get(folder, ()))
         with suppress(OSError), os.scandir(folder) as entries:
             for entry in entries:
-                if entry.name.lower().endswith(VIDEO_SUFFIXES):
-                    paths.add(splitext(entry.path)[0])
-                elif entry.is_dir() and not is_hidden([entry.name]):
+                if entry.is_dir() and not is_hidden([entry.name]):
                     paths.add(entry.path)
+                elif entry.name.lower().endswith(VIDEO_SUFFIXES):
+                    paths.add(splitext(entry.path)[0])
         children = defaultdict(list)
         for path in filter(subject_of, paths):
             children[subject_of(path)].append(path)

@@ -181,7 +181,7 @@ def _select_frames(sequences: Sequence[FrameSequence]) -> list[FrameSequence]:
     """Return the sequence that looks most like frames, followed by those that do not merely accompany it."""
     stems = {each.stem for each in sequences if each.is_numbered}
     ranks = {each: _rank_as_frames(each, stems) for each in sequences}
-    numbers = {each: set(read_numbers(original_names(each.frames))) for each in sequences}
+    numbers = {each: set().union(*read_numbers(original_names(each.frames))) for each in sequences}
     best, *others = sorted(sequences, key=lambda each: (ranks[each], each.pattern.endswith(".png")))
     videos = [best]
     for each in others:
@@ -198,10 +198,11 @@ def _select_frames(sequences: Sequence[FrameSequence]) -> list[FrameSequence]:
 
 def _rank_as_frames(sequence: FrameSequence, stems: Collection[str]) -> tuple[bool, ...]:
     """Return the signs that a sequence does not hold the frames, starting with the strongest."""
-    stem, is_flat, is_gray = sequence.stem, False, False
+    stem, n_bands, is_flat = sequence.stem, 3, False
+    # Pillow raises many kinds of errors. A damaged file is reported when it is segmented.
     with suppress(Exception), Image.open(sequence.frames[len(sequence.frames) // 2]) as image:
-        is_gray = len(image.getbands()) == 1  # A damaged file is reported when it is segmented.
-        is_flat = image.convert("I" if is_gray else "RGB").getcolors(_MAX_MASK_COLORS) is not None
+        n_bands = len(image.getbands())
+        is_flat = image.convert("F" if n_bands == 1 else "RGB").getcolors(_MAX_MASK_COLORS) is not None
     return (
         len(sequence.frames) == 1 or not sequence.is_numbered,
         _is_named_as_map(sequence.frames[0]),
@@ -209,7 +210,7 @@ def _rank_as_frames(sequence: FrameSequence, stems: Collection[str]) -> tuple[bo
         bool(LABEL_WORD.search(stem) or CHANNEL_WORD.search(stem)),
         not FRAME_WORD.search(stem) and not any(word in stem.lower() for word in IMAGE_WORDS),
         any(stem[:end] in stems for end in range(len(stem))),
-        is_gray,
+        n_bands == 1,
     )
 
 

@@ -6,16 +6,17 @@ The title of a numbered name is the rest of that name, such as hall_cam2 for hal
 import re
 from collections.abc import Hashable, Iterable, Mapping
 from itertools import chain
-from os.path import basename, join
+from os.path import basename, dirname, join
 from pathlib import Path
 from typing import NamedTuple
 
 from lib.files.kinds import KIND_WORD, Words, spell, without_kinds, words_of
 from lib.files.numbering import is_padded_more, original_names
 from lib.files.places import Claim, folder_of
-from lib.files.scenes import SceneIndex, diverging_folders, subject_of
+from lib.files.scenes import SceneIndex, are_other_splits, diverging_folders, subject_of
 from lib.files.sequences import FrameSequence
 
+_N_FOLDERS = 3  # A title may repeat this many of the innermost folders.
 _UNIT = re.compile(r"(?i)(?<![a-z])[a-z]{1,2}(?=\*)")  # In t001 and in0001, the letters are not a title.
 
 
@@ -27,8 +28,9 @@ class Numbered(NamedTuple):
     pattern: str  # the name with * for these numbers
 
     @property
-    def path(self) -> str:
-        return join(self.folder, self.pattern)
+    def start(self) -> str:
+        """The pattern up to its last *. What follows, as in 1_sat or t1_c2, is usually a kind of file."""
+        return self.pattern[: self.pattern.rindex("*") + 1]
 
     @property
     def title(self) -> Words:
@@ -58,7 +60,8 @@ def read_frame_numbers(sequences: Iterable[FrameSequence]) -> dict[Path, Numbere
         for file, name in zip(sequence.frames, original_names(sequence.frames), strict=True):
             *earlier, last = re.finditer(r"\d+", name)
             number, pattern = name.removeprefix(start).removesuffix(end), sequence.stem
-            if all(is_padded_more(last[0], each[0]) for each in earlier) and f".{last[0]}" not in number:
+            is_counter = re.fullmatch(r"0\d+|\d+\.\d+", number)  # as in case_001_0000
+            if not is_counter and all(is_padded_more(last[0], each[0]) for each in earlier):
                 number, pattern = last[0], f"{name[: last.start()]}*{name[last.end() :]}"
             found[file] = Numbered(words_of(number), folder_of(file), pattern)
     return found
@@ -86,11 +89,11 @@ def match_numbers(
     found = {}
     for claim, name in files.items():
         title = index.find_title(basename(claim.name))
-        owners = index.find(
-            name.key, claim, join(name.folder, title) if title else name.scene, is_number=True
-        )
+        scene = join(name.folder, title) if title else name.scene
+        has_band = re.search(r"\d", name.pattern.removeprefix(name.start))  # as in IMG_0001_4.tif
+        owners = index.find(name.key, claim, scene, is_number=is_strict or not has_band)
         if owners and not any(
-            _have_other_numbers(image, name)
+            _have_other_numbers(image, name, is_strict=is_strict)
             or _have_other_folders(image, name, claim)
             or (is_strict and _have_other_titles(image, name, claim))
             for image in map(images.__getitem__, owners)
@@ -99,23 +102,32 @@ def match_numbers(
     return found
 
 
-def have_other_words(image: Path, claim: Claim) -> bool:
-    """Return True if the names of an image and its file each have a word that the other path lacks."""
-    pattern, file_pattern = (re.sub(r"\d+", "*", name) for name in (image.stem, basename(claim.name)))
-    return bool(_new_words(pattern, claim.name) and _new_words(file_pattern, str(image.absolute())))
+def is_doubtful(image: Path, claim: Claim, *, has_name: bool) -> bool:
+    """Return True if an image and its file share only numbers, and their words or folders differ."""
+    own, other = (
+        Numbered((), dirname(path), re.sub(r"\d+", "*", basename(path)))
+        for path in (join(folder_of(image), image.stem), claim.name)
+    )
+    if has_name:
+        return not own.title and _have_other_folders(own, other, claim)
+    return bool(_new_words(own.pattern, other) and _new_words(other.pattern, own))
 
 
-def _new_words(pattern: str, path: str) -> set[str]:
-    """Return the words and numbers of a title that are neither in a name nor in its last three folders."""
-    return set(words_of(_UNIT.sub("", pattern), KIND_WORD)) - set(words_of(" ".join(Path(path).parts[-4:])))
+def _new_words(pattern: str, other: Numbered) -> set[str]:
+    """Return the words of a title that are not in another name, and do not repeat one of its folders."""
+    words = set(words_of(_UNIT.sub("", pattern), KIND_WORD))
+    folders = filter(words.issuperset, map(words_of, Path(other.folder).parts[-_N_FOLDERS:]))
+    return words.difference(words_of(other.pattern), *folders)
 
 
-def _have_other_numbers(image: Numbered, file: Numbered) -> bool:
+def _have_other_numbers(image: Numbered, file: Numbered, *, is_strict: bool) -> bool:
     """Return True if the numbers in two titles contradict each other."""
     order, file_order = (re.sub(r"[^#*]", "", re.sub(r"\d+", "#", each.pattern)) for each in (image, file))
     if order != file_order and sorted(order) == sorted(file_order):
         return True  # 000010_*.png counts the frames of a scene, and *_10.png counts scenes.
-    numbers, file_numbers = _numbers_by_word(image.title), _numbers_by_word(file.title)
+    numbers, file_numbers = (
+        _numbers_by_word(each.pattern if is_strict else each.start) for each in (image, file)
+    )
     pairs = (zip(numbers[word], file_numbers.get(word, ()), strict=False) for word in numbers)
     return any(one != other for one, other in chain.from_iterable(pairs))
 
@@ -131,16 +143,18 @@ def _have_other_folders(image: Numbered, file: Numbered, claim: Claim) -> bool:
 
 
 def _have_other_titles(image: Numbered, file: Numbered, claim: Claim) -> bool:
-    """Return True for pear_1 and apple_1. Words behind the number, as in 1_sat, usually name the kind."""
-    if any(map(str.isdecimal, _new_words(file.pattern, image.path))):
+    """Return True for pear_1 and apple_1."""
+    if are_other_splits(image.scene, file.scene):
+        return True
+    known = words_of(" ".join([*Path(image.folder).parts[-_N_FOLDERS:], image.pattern]))
+    if any(word.isdecimal() and word not in known for word in words_of(file.pattern)):
         # A further number may be that of another video, or the true frame number, except in mask_1_00003.
         first, *_, last = re.findall(r"\d+", basename(claim.name))
         return len(file.title) > 1 or not is_padded_more(last, first)
-    start, file_start = (each.pattern[: each.pattern.rindex("*") + 1] for each in (image, file))
-    return bool(_new_words(start, file.path) and _new_words(file_start, image.path))
+    return bool(_new_words(image.start, file) and _new_words(file.start, image))
 
 
-def _numbers_by_word(title: Words) -> dict[str, Words]:
+def _numbers_by_word(pattern: str) -> dict[str, Words]:
     """Return the numbers that follow each word, so that cam0 contradicts cam1, but not zed2."""
-    runs = re.findall(r"([^\d ]*) ?(\d[\d. ]*)", " ".join(title))
+    runs = re.findall(r"([^\d ]*) ?(\d[\d. ]*)", " ".join(spell(pattern, KIND_WORD)))
     return {word: words_of(numbers) for word, numbers in runs}

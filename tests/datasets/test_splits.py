@@ -80,6 +80,7 @@ def test_training_uses_train_and_val(names, layout, is_zipped, caplog):
 
 
 def test_images_outside_the_split_folders_are_reported(caplog):
+    caplog.set_level("WARNING")
     write_dataset({"train": 4, "val": 2, "more": 3})
     open_training_sets(options(), None)
     assert "skipped 3 images outside the split folders" in caplog.text

@@ -16,7 +16,7 @@ from PIL import Image
 import estimate_optflow
 import lib
 from helpers import make_texture
-from lib.files.sequences import find_videos
+from lib.files.sequences import find_videos, list_in_order
 from lib.runtime.errors import InputError
 
 SHAPE, N_FRAMES = (32, 48), 7
@@ -139,6 +139,15 @@ def test_any_layout_gives_the_same_data(
         [["20240105_103059_966.jpg", "20240105_103100_000.jpg", "20240105_103100_033.jpg"]],
         [["10-30-58.jpg", "10-30-59.jpg", "10-31-00.jpg", "10-31-01.jpg"]],
         [[f"VID_{day}_103015_000{idx}.jpg" for idx in range(3)] for day in (20240105, 20240106)],
+        [[f"2024-01-05_{time}.jpg" for time in ("09-30", "09-45", "10-00", "10-15")]],
+        [[f"20240105_{time}.jpg" for time in ("2358", "2359")] + ["20240106_0000.jpg", "20240106_0001.jpg"]],
+        [[f"14_07_{time}.jpg" for time in ("58_250", "58_750", "59_250", "59_750")]],
+        [[f"{time}.jpg" for time in ("00m58s", "00m59s", "01m00s", "01m01s")]],
+        [[f"cam{idx}_2024_{day}.jpg" for day in ("01_30", "01_31", "02_01", "02_02")] for idx in (1, 2)],
+        [[f"20240105_10{time}_{idx}.jpg" for time in ("3059", "3100") for idx in range(3)]],
+        [[f"10-30-{second}_{idx}.jpg" for second in (58, 59) for idx in range(3)]],
+        [[f"{scene}_{idx}.jpg" for idx in (10, 11)] for scene in ("01", "02")],
+        [[f"{scene}_{idx}.jpg" for idx in (10, 11)] for scene in ("000001", "000002")],
         [["1_0033.jpg", "2_0067.jpg", "3_0100.jpg"]],
         [["f0000000-1.jpg", "12345678-2.jpg", "0a000000-3.jpg"]],
         [["00000001-color.png", "00000002-color.png"]],
@@ -150,6 +159,40 @@ def test_any_layout_gives_the_same_data(
 def test_what_a_video_is(videos):
     found = find_videos(Path(name) for names in videos for name in names[::-1])
     assert sorted([frame.name for frame in video.frames] for video in found) == sorted(videos)
+
+
+@pytest.mark.parametrize(
+    ("frame", "other", "kind"),
+    [
+        ("{}_rgb.png", "{}.png", "mask"),
+        ("left_{}.png", "{}.png", "depth"),
+        ("{}_color.png", "{}_instance.png", "colored mask"),
+        ("left_{}.png", "id_{}.png", "colored mask"),
+        ("frame_{}.jpg", "{}.png", "mask"),
+        ("segment1_{}.jpg", "{}.png", "mask"),
+        ("segment1_{}.jpg", "preview.jpg", "color"),
+        ("rgba_{}.png", "normal_{}.png", "color"),
+    ],
+)
+def test_only_the_frames_in_a_folder_are_the_video(frame, other, kind):
+    gray, mask = draw(0, 0)
+    color = np.dstack([gray, gray // 2, gray])
+    others = {
+        "mask": mask,
+        "depth": gray.astype(np.uint16),
+        "colored mask": np.dstack(3 * [mask]),
+        "color": color,
+    }
+    for time in range(3):
+        save(frame.format(time), color)
+        save(other.format(time), others[kind])
+    assert list_in_order(Path(), (".jpg", ".png")) == [Path(frame.format(time)) for time in range(3)]
+
+
+def test_shifted_numbers_of_still_images_are_a_warning(caplog):
+    write_numbered(range(1, 4), range(3))
+    assert len(lib.FolderDataset(Path("data"))) == 2
+    assert "seem to be shifted; equal numbers are paired" in caplog.text
 
 
 def write_numbered(frames, masks, mask_name="{:05}", video="hall"):
