@@ -1,54 +1,83 @@
-"""Compare tracked superpixels with the published supervoxels of GBH and SWA, on the Xiph videos of LIBSVX.
+"""Compare supervoxels with tracked superpixels, 3D SLIC, GBH and SWA on Xiph, and with tracks on DAVIS 2016.
 
 The metrics are those of Xu and Corso, "Evaluation of Super-voxel Methods for Early Video Processing", CVPR
-2012. LIBSVX includes their results, which are interpolated at our number of labels in each video. The length
-is the mean number of frames in which a label occurs. See convert_videos.py for the download.
+2012. LIBSVX includes their results, which are interpolated at the number of supervoxels. The length is the
+mean number of frames in which a label occurs, and the pieces are its connected components in such a frame.
+See convert_videos.py for the downloads.
 
-    python -m benchmarks.benchmark_tracking --svxbench svxbench
+    python -m benchmarks.benchmark_tracking --svxbench svxbench --nspix 75 170
+    python -m benchmarks.benchmark_tracking --davis DAVIS2016/DAVIS --nspix 200
 """
 
 import argparse
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 from scipy.io import loadmat
+from skimage.measure import label
+from skimage.segmentation import slic
 
 from benchmarks.convert_videos import VOID_LABEL, Video, read_videos
+from benchmarks.whole_videos import connect, track
 from lib.cli.types import existing_dir, positive_int
 from lib.files.images import read_image
 from lib.metrics.video import VideoMetrics
-from ssn_superpixels import Segmenter, Tracker
 
 PEERS = "gbh", "swa"
 # The file of LIBSVX with each published metric, and its row there. Row 0 has the numbers of labels.
 PUBLISHED = {"sa3d": ("Chen", 5), "ue3d": ("Chen", 4), "ev3d": ("Chen_EV", 1), "length": ("Chen_Length", 1)}
-FORMATS = {"n_labels": ".0f", "sa3d": ".3f", "ue3d": ".1f", "ev3d": ".3f", "length": ".1f"}
+FORMATS = {"n_labels": ".0f", "sa3d": ".3f", "ue3d": ".1f", "ev3d": ".3f", "length": ".1f", "pieces": ".2f"}
+SLIC_COMPACTNESS = 10, 20, 40
 
 Scores = dict[str, float]
 
 
-def score_video(segmenter: Segmenter, video: Video, n_spixels: int) -> dict[str, Scores]:
-    """Return the scores of a video with and without tracking."""
-    tracker, tracked, untracked = Tracker(segmenter, n_spixels), VideoMetrics(), VideoMetrics()
-    for idx, file in enumerate(video.frames):
-        image_rgb, gt_labels = read_image(file), video.read_labels(idx)
+def score_labels(video: Video, images: np.ndarray, labels: np.ndarray) -> Scores:
+    """Return the scores of labels (T, H, W)."""
+    metrics, n_pieces = VideoMetrics(), 0
+    for idx, image_rgb in enumerate(images):
+        gt_labels = video.read_labels(idx)
         gt_labels[gt_labels == VOID_LABEL] = 0  # In LIBSVX, a supervoxel can leak into unlabeled pixels.
-        tracked.add(tracker(image_rgb).labels, gt_labels, image_rgb)
-        untracked.add(segmenter(image_rgb, n_spixels).labels + idx * n_spixels, gt_labels, image_rgb)
-    results = {"with tracking": tracked.result(), "without tracking": untracked.result()}
-    return {name: {**each, "length": each["tex"] * len(video.frames)} for name, each in results.items()}
+        metrics.add(labels[idx], gt_labels, image_rgb)
+        n_pieces += label(labels[idx], background=-1, connectivity=1).max()
+    scores = metrics.result()
+    return {**scores, "length": scores["tex"] * len(images), "pieces": n_pieces / sum(metrics.n_spixels)}
+
+
+def label_xiph(
+    video: Video, images: np.ndarray, n_spixels: Sequence[int], counts: Sequence[int]
+) -> Iterator[tuple[str, np.ndarray]]:
+    """Yield the name and the labels of each method that is run on Xiph."""
+    graph = connect("fast", video)
+    for count in n_spixels:
+        yield f"tracks of {count} superpixels", track("fast", video, count)
+    for count in counts:
+        yield f"{count} supervoxels", graph.supervoxels(count)
+        for compactness in SLIC_COMPACTNESS:
+            yield f"3D SLIC at {count}, compactness {compactness}", slic(images, count, compactness)
+
+
+def label_davis(video: Video, n_spixels: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
+    """Yield the tracks of both models, and as many supervoxels."""
+    for model in ("fast", "fast_flow"):
+        graph = connect(model, video)
+        for count in n_spixels:
+            tracks = track(model, video, count)
+            yield f"{model}, tracks of {count} superpixels", tracks
+            yield f"{model}, as many supervoxels as tracks of {count}", graph.supervoxels(tracks.max() + 1)
 
 
 def read_published(svxbench: Path, method: str, video: str, n_labels: float) -> Scores:
     """Return the published scores of a method on a video, interpolated at a number of labels."""
-    scores = {"n_labels": n_labels}
+    scores = {"n_labels": n_labels, "pieces": np.nan}
     for metric, (file, row) in PUBLISHED.items():
         videos = loadmat(svxbench / f"XuCorso_CVPR2012_mat/{file}.mat", simplify_cells=True)[method]
         curve = next(each["stat_sorted"] for each in videos if video in each["name"])
         if not curve[0].min() <= n_labels <= curve[0].max():
-            text = f"{method} has no result near {n_labels:.0f} labels on {video}; choose another --nspix"
+            text = f"{method} has no result near {n_labels:.0f} labels on {video}; choose other --supervoxels"
             raise SystemExit(f"error: {text}")
         scores[metric] = float(np.interp(n_labels, curve[0], curve[row]))
     return scores
@@ -59,19 +88,32 @@ def main(argv: Sequence[str] | None = None) -> dict[str, Scores]:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--svxbench", type=existing_dir, required=True, help="folder svxbench/ of LIBSVX")
-    parser.add_argument("--nspix", type=positive_int, default=80, help="superpixels per frame")
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("--svxbench", type=existing_dir, help="folder svxbench/ of LIBSVX")
+    source.add_argument("--davis", type=existing_dir, help="folder DAVIS/ of DAVIS 2016")
+    parser.add_argument(
+        "--nspix", type=positive_int, nargs="+", default=[80], help="tracked superpixels per frame"
+    )
+    parser.add_argument(
+        "--supervoxels", type=positive_int, nargs="+", default=[200, 500], help="labels per video of Xiph"
+    )
     args = parser.parse_args(argv)
 
-    segmenter, rows = Segmenter.from_checkpoint(), defaultdict(list)
-    for video in read_videos("xiph", args.svxbench):
-        scores = score_video(segmenter, video, args.nspix)
-        n_labels = scores["with tracking"]["n_labels"]
-        scores |= {peer.upper(): read_published(args.svxbench, peer, video.name, n_labels) for peer in PEERS}
-        for method, row in scores.items():
-            rows[method].append(row)
+    rows = defaultdict(list)
+    for video in read_videos("davis", args.davis) if args.davis else read_videos("xiph", args.svxbench):
+        images = np.stack([read_image(file) for file in video.frames])
+        if args.davis:
+            methods = label_davis(video, args.nspix)
+        else:
+            methods = label_xiph(video, images, args.nspix, args.supervoxels)
+            for peer, count in product(PEERS, args.supervoxels):
+                rows[f"{peer.upper()} at {count}"].append(
+                    read_published(args.svxbench, peer, video.name, count)
+                )
+        for method, labels in methods:
+            rows[method].append(score_labels(video, images, labels))
 
-    print("| method | labels per video | SA3D | UE3D | EV3D | length in frames |")
+    print("| method | labels per video | SA3D | UE3D | EV3D | length in frames | pieces |")
     print("| --- |" + " ---: |" * len(FORMATS))
     results = {}
     for method, of_videos in rows.items():

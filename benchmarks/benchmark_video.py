@@ -18,10 +18,12 @@ from lib.inference.video_files import VideoSummary
 from lib.runtime.memory import keep_freed_memory
 
 VARIANTS = {
-    "RGB": [],
-    "flow": ["--flow"],
-    "temporal": ["--temporal"],
-    "temporal flow": ["--temporal", "--flow"],
+    "RGB": ["--nspix={n}"],
+    "flow": ["--nspix={n}", "--flow"],
+    "temporal": ["--nspix={n}", "--temporal"],
+    "temporal flow": ["--nspix={n}", "--temporal", "--flow"],
+    "supervoxels": ["--supervoxels={n}"],
+    "supervoxels flow": ["--supervoxels={n}", "--flow"],
 }
 
 EXAMPLES = ("%(prog)s clip.mp4 --n_rounds 1",)
@@ -43,7 +45,9 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
         __doc__, usage="VIDEO ... [options]", examples=EXAMPLES, prog="python -m benchmarks.benchmark_video"
     )
     parser.add_argument("videos", type=Path, nargs="+", help="time these video files or folders of frames")
-    parser.add_argument("--nspix", type=positive_int, default=200, help="segment into this many superpixels")
+    parser.add_argument(
+        "--nspix", type=positive_int, default=200, help="segment into this many superpixels or supervoxels"
+    )
     parser.add_argument(
         "--reduce",
         type=positive_int,
@@ -55,10 +59,13 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     )
     args = parser.parse_args(argv)
 
-    common = [f"--nspix={args.nspix}", f"--reduce={args.reduce or 'auto'}"]
+    common = [f"--reduce={args.reduce or 'auto'}"]
     time_per_frame(args.videos[0], [*common, "--every=1000", "--temporal"])  # This loads all libraries.
     rounds = [
-        {name: time_per_frame(video, [*common, *options]) for name, options in VARIANTS.items()}
+        {
+            name: time_per_frame(video, [*common, *(each.format(n=args.nspix) for each in options)])
+            for name, options in VARIANTS.items()
+        }
         for video in args.videos
         for _ in range(args.n_rounds)
     ]

@@ -46,6 +46,13 @@ class Video(NamedTuple):
         with Image.open(self.masks[idx]) as mask:
             return self.decode(mask).astype(np.uint8)
 
+    def shorten(self, n_frames: int | None) -> "Video":
+        """Return the first frames with their masks; all of them for None."""
+        frames = self.frames[:n_frames]
+        return self._replace(
+            frames=frames, masks={idx: file for idx, file in self.masks.items() if idx < len(frames)}
+        )
+
 
 def read_bms26(source: Path) -> list[Video]:
     """Return the videos of Brox and Malik (ECCV 2010), which have one label per moving object."""

@@ -15,6 +15,7 @@ from lib.files.weights import LoadedModel
 from lib.runtime.pipeline_settings import EARLIER_SETTINGS, PipelineSettings
 from lib.slic import SoftAssignment
 from lib.superpixels import SuperpixelGraph
+from lib.video.nodes import SpaceTimeGraph
 from lib.video.tracking import TrackedFrame
 
 API_PAGE = Path(__file__).with_name("api.md")
@@ -26,13 +27,14 @@ FIRST_NAMES = (
     "Superpixels",
     "estimate_flow",
     "Tracker",
+    "VideoGraph",
     "pool",
     "unpool",
     "SuperpixelLayer",
 )
 
 # The public names return these types, so users read them but need not import them.
-RESULT_TYPES = (LoadedModel, PipelineSettings, SoftAssignment, SuperpixelGraph, TrackedFrame)
+RESULT_TYPES = (LoadedModel, PipelineSettings, SoftAssignment, SpaceTimeGraph, SuperpixelGraph, TrackedFrame)
 
 _INTRODUCTION = """\
 <!-- Generated from the docstrings by `python -m docs.make_api`. Do not edit. -->

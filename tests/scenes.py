@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 from PIL import Image
-from skimage.data import astronaut
+from skimage.data import astronaut, gravel
 
 from lib.datasets.base import SegmentedImage
 
@@ -44,3 +44,14 @@ def write_scenes(root, scenes):
             Path(root, folder).mkdir(parents=True, exist_ok=True)
             Image.fromarray(pixels).save(Path(root, folder, f"{scene.name}.png"))
     return root
+
+
+def make_clip(n_frames, shape=(64, 96), *, start=24):
+    """Return frames and masks of a red disk that moves right from the column `start`, by 3 pixels."""
+    rows, cols = np.indices(shape)
+    ground = np.uint8(gravel()[rows % 512, cols % 512, None] * (0.3, 0.4, 0.3) + 40)
+    masks = np.stack(
+        [np.hypot(rows - shape[0] / 2, cols - start - 3 * idx) < shape[0] / 5 for idx in range(n_frames)]
+    )
+    coats = [np.roll(ground[::-1], 3 * idx, axis=1) // 2 + np.uint8([170, 0, 0]) for idx in range(n_frames)]
+    return np.where(masks[..., None], coats, ground), masks

@@ -26,6 +26,7 @@ SCRIPTS = (
     *("train_base_model", "train_optflow_composite_model", "train_contours", "choose_settings"),
     *("eval_base_model", "eval_optflow_composite_model", "estimate_optflow", "export_model", "demo_app"),
     "extract_frames",
+    "propagate_masks",
 )
 
 _ROOT = Path(__file__).resolve().parents[2]

@@ -26,11 +26,11 @@ from lib.video.voting import Reference, describe, flow_votes, match_votes, sampl
 logger = logging.getLogger(__name__)
 
 _BACKGROUND = 0
-_SAMPLED_FRACTION = 1 / 3  # of the regions of a reference frame; the time of matching grows with it
+_SAMPLED_FRACTION = 0.25  # of the regions of a reference frame; the time of matching grows with it
 # A few frames at this interval share one more such sample. They show an object as it was before an occlusion.
 _N_REMEMBERED, _MEMORY_INTERVAL = 4, 6
 
-# A region is still if its colors have changed by at most twice the noise plus this tolerance, in 8-bit levels.
+# A region is still if its colors changed by at most twice the noise plus this tolerance, in 8-bit levels.
 # The noise is the median change. If that exceeds the second value, the camera or the light has moved.
 _STILL_TOLERANCE, _MAX_NOISE = 1.5, 4.0
 _NOISE_WINDOW = 3  # pixels; averaging over it removes most noise, but keeps the change at a moving edge
@@ -80,7 +80,7 @@ class Propagation:
     def _paint_shot(
         self, shot: range, keys: Sequence[int], pictures: Iterator[Picture]
     ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Upsample the labels of a shot, copy the annotated pixels, and warn of objects that get no region."""
+        """Upsample the labels of a shot, copy the annotated pixels, and warn of objects without a region."""
         given = {idx: self._measure(idx) for idx in keys}
         is_carried = np.zeros(len(self._values), bool)
         for idx, estimates, picture in zip(shot, self._estimate_shot(shot, given), pictures, strict=False):
@@ -237,7 +237,7 @@ def _is_present(key: _Estimate) -> np.ndarray:
 
 
 def _find_still(keyframe: FrameRegions, frame: FrameRegions, was_still: np.ndarray) -> np.ndarray:
-    """Return the regions of a frame that look as in a keyframe, and whose pixels (h, w) have always done so."""
+    """Return the regions that look as in a keyframe, and whose pixels (h, w) have always done so."""
     if not was_still.any():
         return np.zeros(len(frame), bool)
     difference = frame.small_rgb.astype(np.float32) - keyframe.small_rgb

@@ -21,6 +21,7 @@ _MAX_LOGIT_RANGE = 30  # Weaker matches have no effect, and would become slow de
 # A match this far away, in image diagonals, costs as much as another object. The reach grows with the root of
 # the elapsed frames. Lower values separate similar objects better, but lose those that were occluded.
 _REACH = 0.15
+_NEAR_WEIGHT = 10  # Regions near an outline are sampled this much more often, because most errors are there.
 _CHUNK_REGIONS = 128  # The matches of this many regions stay in the processor's cache.
 
 _FLOW_WEIGHT = 5.0  # A pixel with consistent flow is more reliable than a match, which has the weight 1.
@@ -48,11 +49,14 @@ def describe(frame: FrameRegions, n_embedding: int) -> np.ndarray:
 
 
 def sample_regions(frame: FrameRegions, probabilities: np.ndarray, fraction: float, seed: int) -> np.ndarray:
-    """Return the indices of some labeled regions. Each label gets a number that grows with the root of its own."""
-    labeled = np.flatnonzero(probabilities.any(axis=1))
-    labels = probabilities[labeled].argmax(axis=1)
-    # Large regions tend to come first within each label, because fragments often straddle a boundary.
-    priority = np.random.default_rng(seed).exponential(size=len(labeled)) / frame.graph.sizes[labeled]
+    """Sample the labeled regions of a frame. A label gets more of them with the square root of its size."""
+    labeled, labels = np.flatnonzero(probabilities.any(axis=1)), probabilities.argmax(axis=1)
+    edges, is_near = frame.graph.edges, np.zeros(len(frame), bool)
+    is_near[edges[:, np.not_equal(*labels[edges])]] = True
+    is_near[edges[:, is_near[edges].any(axis=0)]] = True
+    # Large regions are preferred too, because fragments often straddle a boundary.
+    weights, labels = (frame.graph.sizes * np.where(is_near, _NEAR_WEIGHT, 1))[labeled], labels[labeled]
+    priority = np.random.default_rng(seed).exponential(size=len(labeled)) / weights
     order = np.lexsort([priority, labels])
     labeled, labels = labeled[order], labels[order]
     rank = np.arange(len(labels)) - np.searchsorted(labels, labels)

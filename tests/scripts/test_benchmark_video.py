@@ -15,5 +15,5 @@ def test_variants_are_compared_with_rgb(tmp_path, capsys):
     pytest.importorskip("av")
     write_frames(tmp_path / "clip", [frame[:32, :48] for frame in translated_frames(2, 1, 1)])
     ratios = benchmark_video.main([str(tmp_path / "clip"), "--nspix=4", "--reduce=4", "--n_rounds=1"])
-    assert list(ratios) == ["RGB", "flow", "temporal", "temporal flow"]
+    assert list(ratios) == ["RGB", "flow", "temporal", "temporal flow", "supervoxels", "supervoxels flow"]
     assert re.search(r"^RGB: \d+ ms per frame, 1\.00 times RGB.* frames per second", capsys.readouterr().out)

@@ -8,10 +8,17 @@ from PIL import Image
 from scipy.io import savemat
 
 import lib
-from benchmarks import benchmark_extra_channels, benchmark_own_videos, benchmark_tracking, convert_videos
+from benchmarks import (
+    benchmark_extra_channels,
+    benchmark_own_videos,
+    benchmark_propagation,
+    benchmark_tracking,
+    convert_videos,
+)
 from demo import make_videos
-from helpers import make_texture
+from helpers import make_texture, write_frames
 from lib.runtime.defaults import VOID
+from scenes import make_clip
 
 SHAPE, N_FRAMES = (160, 240), 12
 
@@ -135,9 +142,24 @@ def test_published_supervoxels_are_compared_at_our_number_of_labels(tmp_path):
     videos = np.array([{"name": name, "stat_sorted": curve} for name in ("ice", "bus")])
     for file in ("Chen", "Chen_EV", "Chen_Length"):
         savemat(tmp_path / f"XuCorso_CVPR2012_mat/{file}.mat", {"gbh": videos, "swa": videos})
-    results = benchmark_tracking.main([f"--svxbench={tmp_path}", "--nspix=10"])
-    tracked, untracked = results["with tracking"], results["without tracking"]
-    assert (untracked["n_labels"], untracked["length"]) == (30, pytest.approx(1))
+    results = benchmark_tracking.main([f"--svxbench={tmp_path}", "--nspix=10", "--supervoxels=12"])
+    tracked = results["tracks of 10 superpixels"]
+    assert results["12 supervoxels"]["n_labels"] == 12
+    assert tracked["pieces"] == 1
     assert tracked["length"] == pytest.approx(30 / tracked["n_labels"])
     assert tracked["length"] > 1.5
-    assert results["GBH"]["sa3d"] == pytest.approx(6 * tracked["n_labels"])
+    assert results["GBH at 12"]["sa3d"] == pytest.approx(6 * 12)
+
+
+def test_propagation_is_evaluated_without_the_given_and_the_last_frame(tmp_path):
+    frames, masks = make_clip(5)
+    files = (
+        write_frames(tmp_path / "frames", frames),
+        dict(enumerate(write_frames(tmp_path / "masks", masks))),
+    )
+    video = convert_videos.Video("disk", *files, np.asarray)
+    given = benchmark_propagation.choose_masks(video, 3)
+    only_second = masks * (np.arange(5) == 1)[:, None, None]
+    assert benchmark_propagation.region_similarity(video, given, only_second) == 0.5
+    for method in ("fast", "warping", "tracks"):
+        assert benchmark_propagation.score_video(method, video, 3)[0] > 0.6

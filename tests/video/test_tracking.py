@@ -258,5 +258,5 @@ def test_numpy_scalars_give_the_same_tracks():
 
 @pytest.mark.parametrize("arguments", [(40,), ("fast", 40)])
 def test_the_first_argument_must_be_a_segmenter(arguments):
-    with pytest.raises(InputError, match=r"as in Tracker\(Segmenter\.from_checkpoint\(\), 200\)"):
+    with pytest.raises(InputError, match=r"must be a Segmenter, such as Segmenter\.from_checkpoint"):
         Tracker(*arguments)

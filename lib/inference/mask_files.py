@@ -1,0 +1,107 @@
+"""Propagate the annotations of a video, and write a mask for each frame and an overlay video."""
+
+import logging
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from PIL import Image
+from PIL.PngImagePlugin import PngInfo
+from tqdm import tqdm
+
+from lib.datasets.constraints import find_frame_labels
+from lib.files.atomic import atomic_path, check_distinct, name_failed_write, own_folder, prepare_out_dir
+from lib.files.sequences import name_frames
+from lib.files.videos import NEEDS_AV, open_video
+from lib.inference.keyframes import read_keyframes, reject_missing_frames
+from lib.outputs.drawing import draw_masks
+from lib.outputs.video_writing import write_video
+from lib.runtime.defaults import VOID
+from lib.runtime.errors import InputError, count_text, need
+from lib.runtime.notices import RESULT, hides_progress
+from lib.runtime.signals import preparing_run, stop_flag
+from lib.segmenter import Segmenter
+from lib.video.frames import FrameFiles
+from lib.video.graph import build_graph, default_flow, iter_masks
+from lib.video.propagation import check_masks
+
+logger = logging.getLogger(__name__)
+
+# This PNG text holds a checksum, by which a later run knows the masks that nobody has corrected. Unlike the
+# mark of `lib.files.marks`, it does not keep a mask from being used for training.
+_CHECKSUM = "Propagated"
+
+
+def propagate_masks(
+    segmenter: Segmenter, path: Path, places: Sequence[str], out_dir: Path, ignore_label: int | None
+) -> list[Path]:
+    """Write `masks/` and `overlay.mp4` for a video and the sources of its labels; return the mask files.
+
+    Raises `InputError` before any network runs if the labels cannot be used, or would be overwritten.
+    """
+    need("av", NEEDS_AV)
+    with preparing_run():
+        video = open_video(path)
+        frames, shape = video.files or name_frames(path, len(video)), next(video.read_raw()).shape
+        labels = find_frame_labels(places, path, len(video))
+        if all(Path(place).is_dir() for place in places):
+            reject_missing_frames(labels, frames)
+        keyframes = read_keyframes(labels, frames, shape, ignore_label)
+        check_masks(keyframes.masks, (len(video), *shape), VOID)
+        files, overlay = (
+            [out_dir / "masks" / f"{frame.stem}.png" for frame in frames],
+            out_dir / "overlay.mp4",
+        )
+        _check_outputs(
+            files, overlay, [path, *frames], [each.file for parts in labels.values() for each in parts]
+        )
+    if not any(mask.max() > 0 for mask in keyframes.masks.values()):
+        logger.warning("the annotations contain no object, so all masks will be empty")
+
+    with own_folder(out_dir):
+        graph = build_graph(segmenter, video, FrameFiles(), default_flow(segmenter))
+        prepare_out_dir(files[0].parent)
+        results = iter_masks(graph, keyframes.masks, VOID)
+        progress = tqdm(results, "propagating", len(video), unit="frame", disable=hides_progress())
+        with write_video(overlay, shape, video) as append:
+            for file, (image_rgb, mask) in zip(files, progress, strict=True):
+                _write_mask(keyframes.to_image(mask), file)
+                with name_failed_write(overlay):
+                    append(draw_masks(image_rgb, mask))
+                stop_flag.raise_if_set()
+    counts = f"{count_text(len(video), 'frame')}, {len(labels)} of them annotated"
+    logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
+    return files
+
+
+def _check_outputs(
+    masks: Sequence[Path], overlay: Path, video: Sequence[Path], annotations: Sequence[Path]
+) -> None:
+    """Raise an InputError if an output would replace an input, or a mask that somebody has made or edited."""
+    inputs = [*((file, "the video") for file in video), *((file, "an annotation") for file in annotations)]
+    check_distinct(inputs, [(file, f"the output {file.name} in `out_dir`") for file in (*masks, overlay)])
+    for file in masks:
+        if file.exists() and not _is_unedited(file):
+            raise InputError(
+                f"{file} may be an annotation, and would be overwritten; choose another `out_dir`"
+            )
+    if others := set(masks[0].parent.glob("*.png")) - set(masks):
+        logger.warning("%s belongs to no frame of this video; such files are kept", min(others))
+
+
+def _write_mask(image: Image.Image, file: Path) -> None:
+    info = PngInfo()
+    info.add_text(_CHECKSUM, _checksum(image))
+    with atomic_path(file) as temporary:
+        image.save(temporary, "PNG", pnginfo=info)
+
+
+def _is_unedited(file: Path) -> bool:
+    with suppress(OSError), Image.open(file) as image:
+        return image.info.get(_CHECKSUM) == _checksum(image)
+    return False
+
+
+def _checksum(image: Image.Image) -> str:
+    return f"{zlib.crc32(image.tobytes()):08x}"

@@ -1,0 +1,47 @@
+"""Propagate the masks of one or more annotated frames to all frames of a video.
+
+The masks follow the objects forward and backward in time. For several similar objects, or for static classes,
+annotate about every 20th frame.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import lib
+from lib import cli
+
+EXAMPLES = (
+    "python %(prog)s clip.mp4 --labels 00000.png --out_dir propagated",
+    "python %(prog)s frames --labels annotations --weights log/best_model.pth",
+)
+
+
+def build_parser() -> cli.Parser:
+    parser = cli.Parser(__doc__, usage="VIDEO --labels PATH [options]", examples=EXAMPLES)
+    parser.add_argument("video", type=Path, metavar="VIDEO", help="read this video file or folder of frames")
+    text = (
+        "read the annotations from a mask, a folder, a path with {name}, or the file of an annotation tool; "
+        "name each mask like its frame, such as 00000.png for the first frame of a video file"
+    )
+    cli.add_shared(parser, "labels", required=True, help=text)
+    text = "write masks/ and overlay.mp4 to this folder"
+    parser.add_argument("--out_dir", type=Path, default=Path("propagated"), metavar="DIR", help=text)
+    text = "treat the pixels with this label as not annotated, and predict them too; default: none"
+    cli.add_shared(parser, "ignore_label", help=text)
+    text = "load this checkpoint or pretrained model, which may be a base, adapted or flow model"
+    cli.add_shared(parser, "comp_model_weights", aliases=["--weights", "--base_model_weights"], help=text)
+    cli.add_shared(parser, "device")
+    return parser
+
+
+def main(argv: Sequence[str] | None = None) -> list[Path]:
+    """Write the masks and the overlay, and return the mask file of each frame."""
+    args = build_parser().parse_args(argv)
+    segmenter = lib.Segmenter.from_checkpoint(args.comp_model_weights, device=lib.resolve_device(args.device))
+    return lib.propagate_masks(segmenter, args.video, args.labels, args.out_dir, args.ignore_label)
+
+
+if __name__ == "__main__":
+    cli.run(main)

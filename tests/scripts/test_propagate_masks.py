@@ -1,0 +1,109 @@
+"""`propagate_masks.py` writes a mask for each frame, in the format of the annotations."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import lib
+import propagate_masks
+from helpers import fails_with, write_frames, write_video
+from scenes import make_clip
+
+av = pytest.importorskip("av")
+
+FRAMES, MASKS = make_clip(3)
+ARGV = ["clip", "--labels=masks", "--out_dir=out"]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder_with_frames(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_frames(Path("clip"), FRAMES)
+    Path("masks").mkdir()
+
+
+def run(argv=ARGV):
+    return np.stack([Image.open(file) for file in propagate_masks.main(argv)])
+
+
+FORMATS = {
+    "1": np.array([False, True]),
+    "L": np.uint8([0, 255]),
+    "P": np.uint8([0, 2]),
+    "I;16": np.uint16([0, 1000]),
+    "RGB": np.uint8([[0, 0, 0], [9, 200, 70]]),
+}
+
+
+@pytest.mark.parametrize("mode", FORMATS)
+def test_masks_keep_their_values_and_palette(mode):
+    expected = FORMATS[mode].take(MASKS, axis=0)
+    given = Image.fromarray(expected[1])
+    if mode == "P":
+        given.putpalette([0, 0, 0, 1, 2, 3, 40, 50, 200])
+    given.save("masks/1.png")
+    assert np.mean(run() == expected) > 0.99
+    written = Image.open("out/masks/1.png")
+    assert written.mode == Image.open("masks/1.png").mode
+    np.testing.assert_array_equal(written.convert("RGB"), given.convert("RGB"))
+    assert len(lib.open_video(Path("out/overlay.mp4"))) == 3
+
+
+def test_a_video_file_takes_a_single_mask():
+    write_video(av, Path("clip.mp4"), FRAMES)
+    Image.fromarray(MASKS[2]).save("00002.png")
+    assert np.mean(run(["clip.mp4", "--labels=00002.png", "--weights=fast"]) == MASKS) > 0.99
+    assert Path("propagated/masks/00000.png").is_file()
+
+
+def test_a_color_keeps_its_object_if_another_color_is_added():
+    expected = FORMATS["RGB"].take(MASKS, axis=0)
+    expected[2, :, 80:] = 1, 2, 90
+    for idx in (0, 2):
+        Image.fromarray(expected[idx]).save(f"masks/{idx}.png")
+    found = run()
+    np.testing.assert_array_equal(found[::2], expected[::2])
+    assert found[1, 32, 27].tolist() == [9, 200, 70]
+
+
+def test_masks_of_single_objects_keep_their_identity():
+    for name, mask in {"0_obj2": MASKS[0], "2_obj1": MASKS[0, :, ::-1], "2_obj2": MASKS[2]}.items():
+        Image.fromarray(mask).save(f"masks/{name}.png")
+    found = run()
+    assert (found[:, 32, 27].tolist(), found[2, 32, 72]) == ([1, 1, 1], 2)
+
+
+def test_polygons_are_identified_by_their_names():
+    boxes = {"disk": [[12, 20], [42, 44]], "ground": [[70, 5], [90, 30]]}
+    shapes = [{"label": name, "points": box, "shape_type": "rectangle"} for name, box in boxes.items()]
+    for idx, order in ((0, shapes), (2, shapes[::-1])):
+        content = {"shapes": order, "imagePath": f"{idx}.png", "imageHeight": 64, "imageWidth": 96}
+        Path(f"masks/{idx}.json").write_text(json.dumps(content))
+    assert run()[:, [32, 15], [27, 80]].tolist() == 3 * [[1, 2]]
+
+
+def test_a_second_run_replaces_only_unedited_masks(capsys):
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+    np.testing.assert_array_equal(run(), run())
+    Image.fromarray(~MASKS[1]).save("out/masks/1.png")
+    assert "may be an annotation" in fails_with(propagate_masks.main, ARGV, capsys)
+    np.testing.assert_array_equal(Image.open("out/masks/1.png"), ~MASKS[1])
+
+
+@pytest.mark.parametrize(
+    ("name", "mask", "options", "message"),
+    [
+        ("1.png", MASKS[0, :30], [], "96x30"),
+        ("7.png", MASKS[0], [], "7.png"),
+        ("1.png", MASKS[0], ["--out_dir=."], "an annotation"),
+    ],
+)
+def test_errors_come_before_any_network_runs(name, mask, options, message, capsys, monkeypatch):
+    monkeypatch.delattr(lib.Segmenter, "encode")
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+    Image.fromarray(mask).save(f"masks/{name}")
+    assert message in fails_with(propagate_masks.main, [*ARGV, *options], capsys)
+    assert not Path("out").exists()
