@@ -30,7 +30,7 @@ PEERS = "gbh", "swa"
 # The file of LIBSVX with each published metric, and its row there. Row 0 has the numbers of labels.
 PUBLISHED = {"sa3d": ("Chen", 5), "ue3d": ("Chen", 4), "ev3d": ("Chen_EV", 1), "length": ("Chen_Length", 1)}
 FORMATS = {"n_labels": ".0f", "sa3d": ".3f", "ue3d": ".1f", "ev3d": ".3f", "length": ".1f", "pieces": ".2f"}
-SLIC_COMPACTNESS = 10, 20, 40
+SLIC_COMPACTNESS = 10, 20, 40, 80
 
 Scores = dict[str, float]
 
