@@ -128,6 +128,8 @@ def _have_other_numbers(image: Numbered, file: Numbered, *, is_strict: bool) -> 
     numbers, file_numbers = (
         _numbers_by_word(each.pattern if is_strict else each.start) for each in (image, file)
     )
+    if any(word in numbers for word in re.findall(r"([a-z]+)\*", file.start.lower())):
+        return True  # cars2.png is named after the video cars2_*.jpg, and not after its second frame.
     pairs = (zip(numbers[word], file_numbers.get(word, ()), strict=False) for word in numbers)
     return any(one != other for one, other in chain.from_iterable(pairs))
 
