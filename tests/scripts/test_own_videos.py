@@ -21,7 +21,7 @@ from demo.make_videos import draw_video
 from helpers import fails_with, make_texture, write_flo
 from lib.datasets.splits import separate
 from lib.training import fusion_crops
-from lib.training.gain import DEFAULT_FLOW_MODEL, START
+from lib.training.gain import DEFAULT_FLOW_MODEL, START, list_doubts
 
 SHAPE = 120, 160
 SHORT = ["--batchsize=1", "--crop_size=96", "--val_nspix=8", "--device=cpu"]
@@ -339,10 +339,19 @@ def test_every_frame_in_train_is_trained_on(name, is_disjoint, first_number, cap
 
 
 @pytest.mark.slow
-def test_the_only_video_gives_an_optimistic_verdict(caplog):
+def test_the_only_video_gives_an_optimistic_verdict(caplog, monkeypatch):
+    def list_doubts_of_a_gain(gain, *args, **options):  # One step gains nothing, which cannot be optimistic.
+        return list_doubts(gain._replace(mean=0.1), *args, **options)
+
+    monkeypatch.setattr("lib.training.conclusion.list_doubts", list_doubts_of_a_gain)
     write_video("bay", draw(0, range(5)), [0, 4])
     training.main([*ON_VIDEOS, *ONE_STEP])
-    assert "the result may be optimistic" in caplog.text
+    assert "optimistic" in caplog.messages[-2]
+    (table,) = Path().rglob("pairs.csv")
+    assert [line.split(",")[:2] for line in table.read_text().splitlines()[1:]] == [
+        ["train", "bay"],
+        ["val", "bay"],
+    ]
     assert "1 image in train, 1 image in val" in caplog.text
     assert not re.search(r"\b1 (\w+ )?(images|pairs|videos)", caplog.text)
 
