@@ -97,7 +97,7 @@ def _keep_format(maps: Mapping[int, np.ndarray], files: Sequence[Path], fill: in
             modes.add(image.mode)
             own = np.array(image.getpalette() or [], np.uint8).reshape(-1, 3)
             # If the indices are not the labels, the reader has taken the gray values of the palette.
-            if image.mode == "P" and np.isin(values, image).all():
+            if image.mode == "P" and np.isin(values, np.asarray(image)).all():
                 palette = np.vstack([own, voc_colors()[len(own) :]]) if palette is None else palette
                 palette[values[values < len(own)]] = own[values[values < len(own)]]
     legends = [read_colors(file) for file in files]

@@ -38,7 +38,10 @@ from lib.segmenter import Segmenter
 
 
 class FrameFiles(NamedTuple):
-    """Input files of a video. Each sequence has an entry for every frame, or is empty."""
+    """Input files of a video. Each sequence has an entry for every frame, or is empty.
+
+    For a `VideoGraph`, arrays may stand in for the files; see `accept_channels`.
+    """
 
     flow: FlowArchive | FlowFiles | None = None
     extras: Sequence[ChannelFiles | None] = ()  # None for a frame without extra channels

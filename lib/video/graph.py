@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 # pixels, because narrower ones would switch off the boundary detector.
 _N_SPIXELS, _MIN_SPIXEL_AREA = 200, 100
 # Peak memory of a frame, with a margin: bytes for each pixel at the working resolution, and for each region.
-_PIXEL_BYTES, _REGION_BYTES = 7, 700
+_PIXEL_BYTES, _REGION_BYTES = 7, 900
 
 
 class VideoGraph:
@@ -222,6 +222,7 @@ class VideoGraph:
     ) -> None:
         """Oversegment the frames in threads, and link them in order."""
         self._segmenter, self._video, self._files = segmenter, video, FrameFiles(extras=files.extras)
+        self._frame_shape: tuple[int, int]
         self._frames: list[FrameRegions] = []
         is_hidden = hides_progress() if with_progress else True
         with open_frames(segmenter, video, files, flow_settings, True, max_threads) as (frames, mapper):

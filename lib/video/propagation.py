@@ -203,7 +203,7 @@ def check_masks(
         )
     if ignore_label is not None and not isinstance(ignore_label, Integral):
         raise InputError(f"must be an integer, got {ignore_label!r}", parameter="ignore_label")
-    checked = {}
+    checked: dict[int, np.ndarray] = {}
     for idx, given in masks.items():
         if not isinstance(idx, Integral) or not 0 <= idx < shape[0]:
             raise InputError(f"there is a mask for frame {idx!r}, but the frames are 0 to {shape[0] - 1}")

@@ -67,7 +67,7 @@ def accept_channels(frames: Any, video: Video, settings: FlowSettings, flow: Any
         if not isinstance(frames, str | PathLike):
             raise InputError("can only be a path if `frames` is one", parameter="extra")
         return FrameFiles(flow, find_frame_channels(Path(frames), len(video), [str(Path(extra).absolute())]))
-    extras = [None if each is None else as_array(each) for each in _to_list(extra, "extra")]
+    extras: list[Any] = [None if each is None else as_array(each) for each in _to_list(extra, "extra")]
     if len(extras) != len(video):
         raise InputError(
             f"needs an entry for each of {len(video)} frames, got {len(extras)}", parameter="extra"
