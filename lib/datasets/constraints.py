@@ -60,7 +60,8 @@ def find_frame_labels(places: Sequence[str], video: Path, n_frames: int) -> dict
     frames = _list_frames(video, n_frames)
     found = find_labels(frames, places, is_truth=True, are_frames=True)
     if not found:
-        raise InputError(describe_lacking(frames, found, places, "labels"), parameter=LABEL_PLACES)
+        advice = f"name each annotation like its frame, from {frames[0].stem}.png to {frames[-1].stem}.png"
+        raise InputError(f"{' '.join(places)} matches no frame of {video}; {advice}", parameter=LABEL_PLACES)
     warn_of_skipped_shapes(found)
     return {idx: found[frame] for idx, frame in enumerate(frames) if frame in found}
 

@@ -23,6 +23,7 @@ from lib.files.kinds import (
 )
 from lib.files.listing import list_visible
 from lib.files.numbering import in_order, mark_clock, original_names, read_numbers, split_names
+from lib.files.reading import VIDEO_SUFFIXES
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
@@ -146,7 +147,13 @@ def list_videos(folder: Path, suffixes: tuple[str, ...]) -> list[FrameSequence]:
     present = sorted({Path(video.pattern).suffix for video in videos})
     if len(present) != 1:
         found = f"{folder} contains {' and '.join(present) or 'no'} files"
-        raise InputError(f"{found}; expected frames in one of the formats {', '.join(suffixes)}")
+        advice = f"expected frames in one of the formats {', '.join(suffixes)}"
+        inner = [
+            each for each in list_visible(folder) if each.is_dir() or each.suffix.lower() in VIDEO_SUFFIXES
+        ]
+        if inner and not present:
+            advice += f"; if it holds several videos, start a separate run for each, such as {min(inner)}"
+        raise InputError(f"{found}; {advice}")
     return videos
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image, ImageColor, UnidentifiedImageError
 
-from lib.annotations.label_maps import LabelMapFile, read_colors, voc_colors
+from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, read_colors, voc_colors
 from lib.annotations.meaning import Decision, Label
 from lib.annotations.stored_labels import Key
 from lib.outputs.writing import MAX_PNG_LABEL
@@ -93,6 +93,8 @@ def _keep_format(maps: Mapping[int, np.ndarray], files: Sequence[Path], fill: in
                 f"{found}, but a PNG file holds 0 to {MAX_PNG_LABEL}; renumber them, or give `ignore_label`"
             )
         masks[idx] = np.ma.filled(labels.astype(np.int32), VOID)
+        if file.suffix.lower() in LOSSY_SUFFIXES:  # The reader gives its white pixels the label 1.
+            masks[idx][masks[idx] == 1] = 255
         with suppress(UnidentifiedImageError), Image.open(file) as image:
             modes.add(image.mode)
             own = np.array(image.getpalette() or [], np.uint8).reshape(-1, 3)

@@ -59,6 +59,15 @@ def test_a_video_file_takes_a_single_mask():
     assert Path("propagated/masks/00000.png").is_file()
 
 
+def test_a_jpeg_mask_stays_white():
+    Image.fromarray(MASKS[0]).save("masks/0.jpg")
+    assert np.mean(run() == 255 * MASKS) > 0.99
+
+
+def test_a_folder_of_videos_gets_advice(capsys):
+    assert "run for each, such as clip" in fails_with(propagate_masks.main, [".", "--labels=masks"], capsys)
+
+
 def test_a_color_keeps_its_object_if_another_color_is_added():
     expected = FORMATS["RGB"].take(MASKS, axis=0)
     expected[2, :, 80:] = 1, 2, 90
@@ -96,14 +105,15 @@ def test_a_second_run_replaces_only_unedited_masks(capsys):
 @pytest.mark.parametrize(
     ("name", "mask", "options", "message"),
     [
-        ("1.png", MASKS[0, :30], [], "96x30"),
-        ("7.png", MASKS[0], [], "7.png"),
-        ("1.png", MASKS[0], ["--out_dir=."], "an annotation"),
+        ("1.png", MASKS[0, :30], ["--labels=masks"], "96x30"),
+        ("first.png", MASKS[0], ["--labels=masks/first.png"], "from 0.png to 2.png"),
+        ("7.png", MASKS[0], ["--labels=masks"], "7.png"),
+        ("1.png", MASKS[0], ["--labels=masks", "--out_dir=."], "an annotation"),
     ],
 )
 def test_errors_come_before_any_network_runs(name, mask, options, message, capsys, monkeypatch):
     monkeypatch.delattr(lib.Segmenter, "encode")
     Image.fromarray(MASKS[0]).save("masks/0.png")
     Image.fromarray(mask).save(f"masks/{name}")
-    assert message in fails_with(propagate_masks.main, [*ARGV, *options], capsys)
+    assert message in fails_with(propagate_masks.main, ["clip", "--out_dir=out", *options], capsys)
     assert not Path("out").exists()
