@@ -112,7 +112,7 @@ def test_a_second_run_replaces_only_unedited_masks(capsys):
     ],
 )
 def test_errors_come_before_any_network_runs(name, mask, options, message, capsys, monkeypatch):
-    monkeypatch.delattr(lib.Segmenter, "encode")
+    monkeypatch.setattr(lib.Segmenter, "encode", None)
     Image.fromarray(MASKS[0]).save("masks/0.png")
     Image.fromarray(mask).save(f"masks/{name}")
     assert message in fails_with(propagate_masks.main, ["clip", "--out_dir=out", *options], capsys)
