@@ -60,4 +60,6 @@ def main(folder: Path) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("folder", type=Path, help="write the scenes to this folder")
-    main(parser.parse_args().folder)
+    out_dir = parser.parse_args().folder
+    main(out_dir)
+    print(f"{sum(N_IMAGES.values())} images with their masks and depth maps in {out_dir}")

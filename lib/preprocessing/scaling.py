@@ -168,8 +168,10 @@ def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequen
     """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
     if not (image.is_displayable and ranges[0] == (0, image.white)):
         described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
-        text = "%s: automatic contrast (no action needed); black to white is %s, or set `value_range`"
-        log_once(logger, "range", text, image.name, described, level=logging.INFO)
+        text = "%s: black to white is %s; `value_range` sets another range"
+        # The outputs show a displayable image as it is, so its range explains nothing that a user sees.
+        level = logging.DEBUG if image.is_displayable else logging.INFO
+        log_once(logger, ("range", level), text, image.name, described, level=level)
     for each, (black, white) in zip(contrast, ranges, strict=True):
         if each.margin > _MIN_MARGIN and 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black):
             text = (

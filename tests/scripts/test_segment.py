@@ -44,6 +44,15 @@ def test_depth_needs_no_training(script, disk, caplog):
     assert "model: fast, on RGB and extra channels" in caplog.text
 
 
+@pytest.mark.parametrize(("source", "out"), [("frames/0.png", "out.png"), ("frames", "out.mp4")])
+def test_the_log_names_the_outputs_and_omits_routine_steps(source, out, disk, caplog):
+    segment.main([source, "--extra=depth", "--nspix=12", f"--out={out}", "--save_labels=labels.h5"])
+    assert caplog.messages[-2] == "labels in labels.h5"
+    assert caplog.messages[-1].endswith(f"overlay in {out}")
+    assert "black to white" not in caplog.text
+    assert caplog.text.count("depth/0.png") <= 1
+
+
 def test_extra_weight_of_zero_gives_the_rgb_result(disk):
     segment.main(["frames", "--nspix=12", "--save_labels=rgb"])
     segment.main(["frames", "--nspix=12", "--save_labels=rgbd", "--extra=depth", "--extra_weight=0"])
