@@ -3,6 +3,7 @@
 import importlib
 import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,7 @@ FOREIGN_OPTIONS = {
         "--masks",
         "--methods",
         "--n_rounds",
+        "--n_frames",
         "--instances",
         *("--camvid_root", "--camvid", "--davis", "--bms26", "--sbi2015", "--xiph", "--svxbench", "--scores"),
     ),
@@ -104,6 +106,8 @@ def test_commands_write_their_outputs(block):
         frames = [read_image(path) for path in sorted(Path("demo/clip").iterdir())]
         Path("demo/horse.mp4").unlink()
         write_video(pytest.importorskip("av"), Path("demo/horse.mp4"), frames, shape=frames[0].shape[:2])
+    for source, target in re.findall(r"^cp (\S+) (\S+)", block, re.MULTILINE):
+        shutil.copy(source, target)
     for script, argv in scripts_in(block):
         script.main(argv)
     outputs = re.findall(r"--(?:out|out_dir|save_labels) (\S+)", block)
@@ -160,6 +164,13 @@ def test_example_in_python(example, capsys):
     # The comment after each `print` gives its output, optionally followed by a colon and an explanation.
     expected = re.findall(r"^ *print\(.*\)  # ([^:\n]*)", example, re.MULTILINE)
     assert capsys.readouterr().out.splitlines() == expected
+
+
+def test_the_click_of_the_example_selects_the_horse_in_the_next_frame():
+    section, names = TEXTS["docs/videos.md"].partition("### From a click")[2], {}
+    exec(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1], names)
+    mask, horse = names["masks"][1], read_image(Path("demo/clip_mask.png"))[..., 0] > 0
+    assert (mask & horse).sum() / (mask | horse).sum() > 0.8
 
 
 def test_api_reference_is_up_to_date():
