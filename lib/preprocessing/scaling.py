@@ -169,7 +169,7 @@ def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequen
     if not (image.is_displayable and ranges[0] == (0, image.white)):
         described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
         text = "%s: black to white is %s; `value_range` sets another range"
-        # The outputs show a displayable image as it is, so its range explains nothing that a user sees.
+        # The outputs show a displayable image as it is, so its range needs no explanation.
         level = logging.DEBUG if image.is_displayable else logging.INFO
         log_once(logger, ("range", level), text, image.name, described, level=level)
     for each, (black, white) in zip(contrast, ranges, strict=True):
