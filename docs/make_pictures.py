@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import h5py
 import numpy as np
 from matplotlib import colormaps
 from matplotlib.figure import Figure
@@ -26,19 +25,20 @@ from skimage.transform import resize
 
 import classify_superpixels
 import inference_base_model
+import propagate_masks
 import segment
 import train_base_model
 from benchmarks.benchmark_extra_channels import BASELINE, read_frame, read_gray
 from demo import make_cells
-from demo.make_clip import draw_video
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
 from lib.evaluation.methods import SLIC, Setting
 from lib.files.images import read_image, resize_image
+from lib.files.videos import open_video
 from lib.metrics import score_label_maps
 from lib.optflow.estimation import estimate_flow
-from lib.outputs.drawing import draw_boundaries, draw_flow, draw_label_colors, draw_names
+from lib.outputs.drawing import draw_boundaries, draw_flow, draw_names
 from lib.outputs.plots import save_figure
 from lib.runtime.defaults import (
     DEFAULT_BASE_WEIGHTS,
@@ -56,11 +56,16 @@ DAVIS_SCORES = REPO_ROOT / "benchmarks/results/davis.csv"
 GAP = 6  # pixels between two panels
 PANEL_SHAPE = 264, 440
 MAX_BYTES = 290_000  # of a JPEG file
+ANIMATED_SHAPE, MAX_ANIMATION_BYTES = (198, 352), 2_000_000
+FRAME_MS = 83  # DAVIS then plays at half of its 24 frames per second.
 OBJECT_COLOR, ERROR_COLOR = (40, 140, 255), (255, 45, 30)
 OUR_COLOR = "#d55e00"  # in plots
 
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
-TRACKED_FRAMES, N_TRACKS = (0, 14, 28), 100
+TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
+# The lower one of the two middle videos of DAVIS 2016 val, by `j_first_mask` of `fast_flow` in the output of
+# benchmarks.benchmark_propagation.
+MEDIAN_VIDEO, N_SUPERVOXELS = "drift-straight", 200
 HANDLEBAR = slice(65, 245), slice(315, 615)  # rows and columns of the motorcycle image
 MIN_MOTORCYCLE_DISPARITY = 40  # pixels; separates the motorcycle from the shelves within HANDLEBAR
 COMPACTNESS_OPTIONS = {"pos_scale": (2, 30), "pos_scale_dist": (0.25, 4), "merge_pos_scale": (0, 4)}
@@ -205,20 +210,39 @@ def draw_errors(image_rgb: np.ndarray, labels: np.ndarray, mask: np.ndarray) -> 
 
 
 def make_video() -> None:
-    """Make `video.jpg`: frames of the demo video, in which the tracks on the horse keep their colors."""
-    with tempfile.TemporaryDirectory() as folder:
-        outputs = [f"--out={folder}/overlay.mp4", f"--save_labels={folder}/labels.h5"]
-        segment.main([str(HORSE_VIDEO), "--flow", "--temporal", f"--nspix={N_TRACKS}", *outputs])
-        with h5py.File(f"{folder}/labels.h5") as file:
-            tracks = file["labels"][:]
-    frames, panels = list(draw_video()), {}
-    for frame_idx in TRACKED_FRAMES:
-        (frame, horse), labels = frames[frame_idx], tracks[frame_idx]
-        colored = draw_label_colors(frame, labels, np.arange(labels.max() + 1))
-        on_horse = _mean_per_pixel(labels, horse) > 0.5
-        panel = np.where(on_horse[..., None], colored, frame // 2)
-        panels[f"Frame {frame_idx}"] = _with_boundaries(panel, labels)
-    _save(_named_row(panels), "video.jpg")
+    """Make `video.jpg`: frames of the overlay that the tracking command of videos.md writes."""
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        segment.main([str(HORSE_VIDEO), *TRACKING_OPTIONS.split(), "--out=overlay.mp4"])
+        frames = list(open_video(Path("overlay.mp4")).read())
+    _save(_named_row({f"Frame {idx}": frames[idx] for idx in TRACKED_FRAMES}), "video.jpg")
+
+
+def make_animation(davis_root: Path) -> None:
+    """Make `video.webp`: a DAVIS video next to the overlays of its supervoxels and its propagated mask."""
+    video = davis_root.resolve() / "DAVIS/JPEGImages/480p" / MEDIAN_VIDEO
+    first_mask = davis_root.resolve() / "DAVIS/Annotations/480p" / MEDIAN_VIDEO / "00000.png"
+    sources = {
+        "Input": video,
+        f"{N_SUPERVOXELS} supervoxels": Path("supervoxels.mp4"),
+        "Mask propagated from the first frame": Path("propagated/overlay.mp4"),
+    }
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        options = ["--flow", f"--supervoxels={N_SUPERVOXELS}", "--overlay=label_colors"]
+        segment.main([str(video), *options, "--out=supervoxels.mp4"])
+        propagate_masks.main([str(video), f"--labels={first_mask}"])
+        rows = []
+        for frames in zip(*(open_video(path).read() for path in sources.values()), strict=True):
+            rows.append(_named_row(dict(zip(sources, frames, strict=True)), ANIMATED_SHAPE))
+    save_animation(rows, DOCS_DIR / "video.webp")
+
+
+def save_animation(frames: Sequence[np.ndarray], path: Path) -> None:
+    """Save a looping WebP file, with the highest quality that fits into `MAX_ANIMATION_BYTES`."""
+    first, *others = map(Image.fromarray, frames)
+    for quality in range(80, 0, -10):
+        first.save(path, save_all=True, append_images=others, duration=FRAME_MS, loop=0, quality=quality)
+        if path.stat().st_size <= MAX_ANIMATION_BYTES:
+            break
 
 
 def make_accuracy_time() -> None:
@@ -363,9 +387,9 @@ def _with_inset(image_rgb: np.ndarray, inset_rgb: np.ndarray) -> np.ndarray:
     return panel
 
 
-def _named_row(panels: Mapping[str, np.ndarray]) -> np.ndarray:
+def _named_row(panels: Mapping[str, np.ndarray], shape: tuple[int, int] = PANEL_SHAPE) -> np.ndarray:
     """Put panels side by side, each above its name."""
-    named = [draw_names(resize_image(panel, PANEL_SHAPE), [name]) for name, panel in panels.items()]
+    named = [draw_names(resize_image(panel, shape), [name]) for name, panel in panels.items()]
     return _joined(named, axis=1)
 
 
@@ -389,7 +413,9 @@ def _save(figure: np.ndarray, name: str) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--davis_root", type=existing_dir, required=True, help="folder that contains DAVIS/")
-    make_comparisons(parser.parse_args().davis_root)
+    args = parser.parse_args()
+    make_comparisons(args.davis_root)
+    make_animation(args.davis_root)
     make_rims()
     make_adaptation()
     make_fusion()

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from benchmarks.benchmark_methods import format_table
 from demo import make_clip
@@ -19,6 +20,21 @@ def test_sample_videos_are_those_of_the_generator():
         for frame, (expected, horse) in zip(stored, drawn, strict=True):
             assert np.abs(frame.astype(np.int16) - expected).mean() < 3.5
             assert frame[horse].mean() == pytest.approx(frame[~horse].mean(), abs=5)
+
+
+def test_the_pages_give_the_settings_of_the_video_figures():
+    assert make_pictures.TRACKING_OPTIONS in (make_pictures.DOCS_DIR / "videos.md").read_text("utf-8")
+    readme = (make_pictures.REPO_ROOT / "README.md").read_text("utf-8")
+    assert f"`{make_pictures.MEDIAN_VIDEO}`" in readme
+    assert f"--supervoxels {make_pictures.N_SUPERVOXELS} " in readme
+
+
+def test_the_animation_is_small_and_loops():
+    path = make_pictures.DOCS_DIR / "video.webp"
+    assert path.stat().st_size <= make_pictures.MAX_ANIMATION_BYTES
+    with Image.open(path) as animation:
+        assert animation.is_animated
+        assert animation.info["loop"] == 0
 
 
 def test_errors_are_red_and_the_object_is_blue():
