@@ -155,7 +155,7 @@ def log_pairs(pairs: Mapping[Path, Match]) -> None:
         logger.warning("%s; the names differ, so the files are matched in order", text)
     elif rule is not Rule.TIME and is_doubtful(image, claims[0], has_name=rule is Rule.NAME):
         logger.warning("%s; their words differ, so check that they belong together", text)
-    else:
+    elif n_guessed or len(pairs) > 1:  # The result of a single image names its files.
         logger.info("%s", text)
 
 

@@ -57,7 +57,9 @@ def read_keyframes(
         for idx, parts in labels.items()
     }
     fill = ignore_label if ignore_label and 0 < ignore_label <= MAX_PNG_LABEL else 0
-    if len(files) == len(labels) and all(isinstance(label, LabelMapFile) for label in files):
+    folders = {_without_frame(parts[0].file, frames[idx]).parent.name for idx, parts in labels.items()}
+    has_parts = len(files) > len(labels) or sum(map(str.isdecimal, folders)) > 1  # SAM 2 writes 001/, 002/.
+    if not has_parts and all(isinstance(label, LabelMapFile) for label in files):
         maps = {idx: parts[0].labels for idx, parts in stored.items()}
         return _keep_format(maps, [label.file for label in files], fill)
 
@@ -155,9 +157,10 @@ def _without_frame(file: Path, frame: Path) -> Path:
     number, tail = _last_number(frame), "/".join(file.parts[-2:])
     own = re.escape(frame.stem) if number is None else rf"(?<!\d)0*{number}(?!\d)"
 
-    def plausibility(match: re.Match) -> tuple[int, bool, int]:
-        """Prefer a padded number, and one that follows no word such as obj."""
-        return len(match[0]), not tail[: match.start()][-1:].isalpha(), match.end()
+    def plausibility(match: re.Match) -> tuple[int, ...]:
+        """Prefer the name of the frame, a padded number, and one after no word such as obj."""
+        follows_word = tail[: match.start()][-1:].isalpha()
+        return match[0] == frame.stem, len(match[0]), not follows_word, match.end()
 
     found = max(re.finditer(own, tail), key=plausibility, default=None)
     return file if found is None else Path(*file.parts[:-2], f"{tail[: found.start()]}*{tail[found.end() :]}")

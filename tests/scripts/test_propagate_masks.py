@@ -85,6 +85,13 @@ def test_masks_of_single_objects_keep_their_identity():
     assert (found[:, 32, 27].tolist(), found[2, 32, 72]) == ([1, 1, 1], 2)
 
 
+def test_objects_in_numbered_folders_stay_apart():
+    for folder, idx, mask in (("001", 0, MASKS[0]), ("005", 2, MASKS[0, :, ::-1])):
+        Path("masks", folder).mkdir()
+        Image.fromarray(mask).save(f"masks/{folder}/{idx}.png")
+    assert run()[[0, 2], 32, [27, 72]].tolist() == [1, 2]
+
+
 def test_polygons_are_identified_by_their_names():
     boxes = {"disk": [[12, 20], [42, 44]], "ground": [[70, 5], [90, 30]]}
     shapes = [{"label": name, "points": box, "shape_type": "rectangle"} for name, box in boxes.items()]
