@@ -29,7 +29,12 @@ _CHUNK_EDGES = 2**13  # The feature differences of this many edges stay in the p
 
 def merge_video(frames: Sequence[FrameRegions]) -> MergeTree:
     """Return a hierarchy whose `cut` labels the regions of all frames in order, except those of repeats."""
-    frames = [frame for frame in frames if not frame.is_repeat]
+    distinct = [frame for frame in frames if not frame.is_repeat]
+    return merge_graph(_merge_blocks(distinct), cost_function=supervoxel_cost)
+
+
+def _merge_blocks(frames: Sequence[FrameRegions]) -> RegionGraph:
+    """Return the graph of the video after the merges within each block of frames."""
     n_embedding = count_embedding(frames)
     blocks, seams = [], []
     for start in range(0, len(frames), _BLOCK_LENGTH):
@@ -42,9 +47,7 @@ def merge_video(frames: Sequence[FrameRegions]) -> MergeTree:
         blocks.append(_contract(graph, tree.region_of_leaf(tree.n_pieces)))
         if start > 0:
             seams.append(_contacts(frames[start - 1], block[0]))
-    graph = _join(blocks, seams)
-    del blocks, seams
-    return merge_graph(graph, cost_function=supervoxel_cost)
+    return _join(blocks, seams)
 
 
 def supervoxel_cost(graph: RegionGraph) -> np.ndarray:
