@@ -61,9 +61,11 @@ def test_a_shot_without_a_mask_is_reported(ignore_label, expected, caplog):
     assert "frames 2 to 2 form a shot without a mask" in caplog.text
 
 
-@pytest.mark.parametrize("noise", [0, 2, 6])
-def test_a_mask_does_not_drift_or_shrink_in_a_still_scene(noise):
+@pytest.mark.parametrize(("noise", "blinks"), [(0, False), (0, True), (4, True)])
+def test_a_mask_does_not_drift_or_shrink_in_a_still_scene(noise, blinks):
     frames = astronaut()[60:124, 150:246] + np.random.default_rng(0).normal(0, noise, (10, 64, 96, 3))
+    if blinks:  # No frame is then a repeat.
+        frames[::2, :8, -8:] = 255, 0, 255
     mask = np.zeros((64, 96), bool)
     mask[11:30, 20:61] = mask[30:60, 40:42] = True  # It follows no edge of the image.
     found = VideoGraph(SEGMENTER, np.uint8(frames.clip(0, 255))).propagate({2: mask})
