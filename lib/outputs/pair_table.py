@@ -1,6 +1,7 @@
 """Write the files of each sample of a dataset to a table, in which the user can check the pairs."""
 
 import csv
+import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -8,11 +9,14 @@ from typing import Any
 
 from lib.datasets.folder import FolderDataset
 from lib.datasets.splits import find_splits
-from lib.files.atomic import atomic_path
+from lib.files.atomic import atomic_path, prepare_out_dir
 from lib.files.places import folder_of
 from lib.outputs.spreadsheets import as_text
 
-PAIR_TABLE = "pairs.csv"
+logger = logging.getLogger(__name__)
+
+# The table lies next to the preview of the ground truth, because programs rely on the top level of a run.
+PAIR_TABLE = "pictures/pairs.csv"
 
 
 def write_pairs(datasets: Mapping[str, Any], folder: Path, *, are_splits: bool) -> None:
@@ -26,6 +30,7 @@ def write_pairs(datasets: Mapping[str, Any], folder: Path, *, are_splits: bool) 
             rows += _list_samples(dataset, [name] * len(dataset) if are_splits else find_splits(dataset))
     if not rows:
         return
+    prepare_out_dir((folder / PAIR_TABLE).parent)
     with (
         atomic_path(folder / PAIR_TABLE) as temporary,  # Excel needs a byte order mark to read UTF-8.
         temporary.open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file,
@@ -33,6 +38,7 @@ def write_pairs(datasets: Mapping[str, Any], folder: Path, *, are_splits: bool) 
         writer = csv.writer(file)
         writer.writerow(["split", "video", "image", "ground_truth", "extra"])
         writer.writerows(map(as_text, row) for row in rows)
+    logger.info("files of each sample: %s", folder / PAIR_TABLE)
 
 
 def _list_samples(dataset: FolderDataset, splits: Iterable[str]) -> Iterator[list[str]]:

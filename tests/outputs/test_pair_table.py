@@ -18,7 +18,7 @@ def write(root, *names):
 
 
 def read_rows(folder):
-    with (folder / "pairs.csv").open(encoding="utf-8-sig") as file:
+    with (folder / "pictures/pairs.csv").open(encoding="utf-8-sig") as file:
         return list(csv.reader(file))
 
 
