@@ -32,6 +32,9 @@ SHORTENED = {
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
+    "benchmarks.benchmark_video": "--nspix 20",
+    "extract_frames": "--first 0 --overwrite",
+    "propagate_masks": "--weights base.pth",
     "classify_superpixels": "--weights base.pth",
     "choose_settings": "--weights base.pth",
     "export_model": "--weights base.pth",
@@ -94,6 +97,7 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     depth = Image.fromarray((1000 + 500 * labels).astype(np.uint16))
     files = {"image.jpg": image, "frame.jpg": image, "depth.png": depth}
     files |= {"images/a.jpg": image, "masks/a.png": truth}
+    files |= {"00000.png": truth, "frames/0.jpg": image, "annotations/0.png": truth}
     for name in "ab":
         files |= {f"data/{name}.jpg": image, f"data/{name}.png": truth, f"depth/{name}.png": depth}
         files |= {f"videos/images/{name}/0.jpg": image, f"videos/masks/{name}/0.png": truth}
