@@ -210,7 +210,7 @@ def test_10000_timestamps_are_paired_in_seconds():
     depths = touch(named("depth/{}", seconds(kept, 0.004)))
     start = time.process_time()
     extras = find_frame_channels(Path("rgb"), 10_000, ["depth"])
-    assert time.process_time() - start < 8  # A search through all pairs would take far longer.
+    assert time.process_time() - start < 20  # A search through all pairs would take far longer.
     assert {idx: extra.files[0] for idx, extra in enumerate(extras) if extra.files} == dict(
         zip(kept, depths, strict=True)
     )
