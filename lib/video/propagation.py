@@ -6,7 +6,7 @@ end of the shot. Where the image has not changed since a keyframe, its mask is c
 
 import logging
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from numbers import Integral
 from typing import NamedTuple
@@ -29,6 +29,7 @@ _BACKGROUND = 0
 _SAMPLED_FRACTION = 0.25  # of the regions of a reference frame; the time of matching grows with it
 # A few frames at this interval share one more such sample. They show an object as it was before an occlusion.
 _N_REMEMBERED, _MEMORY_INTERVAL = 4, 6
+_N_OTHER_KEYFRAMES = 2  # They show an object that is occluded in the keyframe from which the labels start.
 
 # A region is still if its colors changed by at most twice the noise plus this tolerance, in 8-bit levels.
 # The noise is the median change. If that exceeds the second value, the camera or the light has moved.
@@ -111,13 +112,12 @@ class Propagation:
         references = [self._refer(idx, labels.toarray(), fraction) for idx, labels in given.items()]
         votes = self._match(first, self._frames[first].centers, references)
         key = _complete(first, given[first], smooth_votes(self._frames[first], votes))
-        yield from ([each] for each in reversed(list(self._sweep(key, shot[0]))))
+        yield from ([each] for each in reversed(list(self._sweep(key, shot[0], given))))
         yield [key]
         for idx in later:
-            *forward, arrived = self._sweep(key, idx, [self._refer(idx, given[idx].toarray())])
+            *forward, arrived = self._sweep(key, idx, given)
             following = _complete(idx, given[idx], arrived.probabilities.toarray())
-            earlier = self._refer(key.key_idx, key.probabilities.toarray())
-            backward = list(self._sweep(following, key.key_idx + 1, [earlier]))
+            backward = list(self._sweep(following, key.key_idx + 1, given))
             # A keyframe says little about an object that it lacks, so the other one keeps its full weight.
             is_shared = _is_present(key) & _is_present(following) | (self._values == _BACKGROUND)
             for n_elapsed, pair in enumerate(zip(forward, reversed(backward), strict=True), 1):
@@ -129,13 +129,15 @@ class Propagation:
                 ]
             key = following
             yield [key]
-        yield from ([each] for each in self._sweep(key, shot[-1]))
+        yield from ([each] for each in self._sweep(key, shot[-1], given))
 
-    def _sweep(self, key: _Estimate, last: int, others: Iterable[Reference] = ()) -> Iterator[_Estimate]:
+    def _sweep(self, key: _Estimate, last: int, given: Mapping[int, csr_array]) -> Iterator[_Estimate]:
         """Yield the estimates of the frames after or before a keyframe, up to the frame `last`."""
         keyframe, direction = self._frames[key.key_idx], 1 if last > key.key_idx else -1
         estimate, at_key = key, key.probabilities.toarray()
-        annotated = [self._refer(key.key_idx, at_key), *others]
+        others = sorted(given.keys() - {key.key_idx}, key=lambda idx: (abs(idx - last), idx))
+        annotated = [self._refer(key.key_idx, at_key)]
+        annotated += [self._refer(idx, given[idx].toarray()) for idx in others[:_N_OTHER_KEYFRAMES]]
         remembered: deque[Reference] = deque(maxlen=_N_REMEMBERED)
         n_steps = 0
         for before, idx in pairwise(range(key.key_idx, last + direction, direction)):
