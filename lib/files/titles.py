@@ -110,6 +110,8 @@ def is_doubtful(image: Path, claim: Claim, *, has_name: bool) -> bool:
     )
     if has_name:
         return not own.title and _have_other_folders(own, other, claim)
+    if own.title and other.title and not spell(_UNIT.sub("", f"{own.pattern} {other.pattern}"), KIND_WORD):
+        return own.title != other.title  # x1 and y1 may be two kinds of files, or two scenes.
     return bool(_new_words(own.pattern, other) and _new_words(other.pattern, own))
 
 

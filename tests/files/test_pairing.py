@@ -241,10 +241,13 @@ def test_folders_of_one_scene_may_differ_in_a_word(monkeypatch):
     assert pair_images(frames, "depth") == dict(zip(frames, files, strict=True))
 
 
-def test_depth_with_another_title_gets_a_warning(caplog):
-    frames, files = touch(named("rgb/cam_{}", range(2))), touch(named("depth/zed_{}", range(2)))
+@pytest.mark.parametrize(
+    ("own", "other", "is_doubtful"), [("cam_", "zed_", True), ("a", "b", True), ("t", "depth", False)]
+)
+def test_depth_with_another_title_gets_a_warning(own, other, is_doubtful, caplog):
+    frames, files = (touch(named(start + "{}", range(2))) for start in (f"rgb/{own}", f"depth/{other}"))
     assert list(pair_images(frames, "depth").values()) == files
-    assert "their words differ" in caplog.text
+    assert ("their words differ" in caplog.text) == is_doubtful
 
 
 @pytest.mark.parametrize("video", ["clip", "clip.mp4"])
