@@ -14,6 +14,7 @@ import tomllib
 import zipfile
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from PIL import Image
@@ -21,6 +22,7 @@ from PIL import Image
 import ssn_superpixels
 from helpers import make_quadrants
 from lib.runtime.importing import _PrefixingLoader, prefix_imports
+from scenes import make_clip
 
 REPO_ROOT = Path(__file__).parent.parent
 
@@ -85,6 +87,20 @@ def test_installed_command(site, tmp_path):
     assert "200 superpixels requested, 200 measured" in lines[-1]
     text = " ".join(run_apart(["-m", command.module, "--help_all"], tmp_path, site))
     assert {"--base_model_weights", "--comp_model_weights", "--extra", "--optflow_data"} <= set(text.split())
+
+
+@pytest.mark.integration
+def test_the_wheel_writes_supervoxels_and_propagates_a_mask(site, tmp_path):
+    frames, masks = make_clip(3)
+    (tmp_path / "clip").mkdir()
+    for idx, frame in enumerate(frames):
+        Image.fromarray(frame).save(tmp_path / f"clip/{idx}.png")
+    Image.fromarray(masks[0]).save(tmp_path / "0.png")
+    for command in ("segment clip --supervoxels 7 --save_labels a.h5", "propagate_masks clip --labels 0.png"):
+        run_apart(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
+    with h5py.File(tmp_path / "a.h5") as file:
+        assert len(np.unique(file["labels"])) == 7
+    assert np.mean(np.array(Image.open(tmp_path / "propagated/masks/2.png")) == masks[2]) > 0.99
 
 
 @pytest.mark.integration
