@@ -46,6 +46,7 @@ from lib.files.titles import (
     is_doubtful,
     match_numbers,
     read_all_numbers,
+    read_folder_numbers,
     read_frame_numbers,
     read_titles,
 )
@@ -247,7 +248,7 @@ def _link_by_number(
 ) -> None:
     """Link the files and frames with equal numbers, if neither of their sequences has a link yet."""
     video_of, sequences = by_frame(videos), [each for each in find_videos(groups) if each.is_numbered]
-    for read in (read_all_numbers, read_frame_numbers):
+    for read in (read_all_numbers, read_frame_numbers, read_folder_numbers):
         unused = [each for each in sequences if not any(groups[name][0] in links for name in each.frames)]
         taken = {video_of.get(image) for images, _ in links.values() for image in images}
         if not unused or taken.issuperset(videos):

@@ -67,6 +67,24 @@ def read_frame_numbers(sequences: Iterable[FrameSequence]) -> dict[Path, Numbere
     return found
 
 
+def read_folder_numbers(sequences: Iterable[FrameSequence]) -> dict[Path, Numbered]:
+    """Take the whole name, preceded by its folder if it has one number: 20240102/10 equals 20240102_10.
+
+    A date with an hour counts as one frame number, so `read_frame_numbers` does not divide the second name.
+    """
+    found = {}
+    for sequence in sequences:
+        for file, name in zip(sequence.frames, original_names(sequence.frames), strict=True):
+            folder, whole = folder_of(file), name
+            if len(re.findall(r"\d+", name)) == 1:
+                folder, whole = dirname(folder), f"{basename(folder)}_{name}"
+            *earlier, last = re.finditer(r"\d+", whole)
+            if earlier:
+                pattern = f"{whole[: last.start()]}*{whole[last.end() :]}"
+                found[file] = Numbered(spell(whole, KIND_WORD), folder, pattern)
+    return found
+
+
 def read_titles(sequences: Iterable[FrameSequence]) -> dict[Path, Numbered]:
     """Take no number, so that the first file of each sequence is matched by its title and folder alone."""
     return {each.frames[0]: Numbered((), folder_of(each.frames[0]), each.stem) for each in sequences}

@@ -344,6 +344,16 @@ def test_a_scene_without_files_never_gets_those_of_another(dataset):
                 assert pair_images(images, source).items() <= own.items()
 
 
+@pytest.mark.parametrize("layout", LAYOUTS[-2:], ids=["images in folders", "files in folders"])
+@pytest.mark.parametrize("date", ["2024-01-0{}", "2024010{}", "cam_2024-01-0{}"])
+def test_a_date_may_be_a_folder_or_the_start_of_a_name(tmp_path, layout, date):
+    dates = [date.format(day) for day in (2, 3, 5)]
+    own, source = write_dataset(tmp_path, layout, dates, ("{}", "{}"), (10, 11), n_complete=2)
+    expected = {image: file for image, file in own.items() if file}
+    assert pair_images(list(own), source) == expected
+    assert pair_truth(list(own), source) == {image: [file] for image, file in expected.items()}
+
+
 @settings(max_examples=50, derandomize=True, deadline=None)
 @given(dataset=DATASETS)
 def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
