@@ -204,16 +204,20 @@ def test_two_sequences_with_timestamps_need_a_choice():
 
 
 @pytest.mark.integration
-def test_10000_timestamps_are_paired_in_seconds():
-    kept = [idx for idx in range(10_000) if idx % 1000 != 500]
-    touch(named("rgb/{}", seconds(range(10_000))))
-    depths = touch(named("depth/{}", seconds(kept, 0.004)))
-    start = time.process_time()
-    extras = find_frame_channels(Path("rgb"), 10_000, ["depth"])
-    assert time.process_time() - start < 20  # A search through all pairs would take far longer.
-    assert {idx: extra.files[0] for idx, extra in enumerate(extras) if extra.files} == dict(
-        zip(kept, depths, strict=True)
-    )
+def test_the_time_grows_linearly_with_the_number_of_timestamps():
+    def measure(folder, n_frames):
+        kept = [idx for idx in range(n_frames) if idx % 1000 != 500]
+        touch(named(folder + "/rgb/{}", seconds(range(n_frames))))
+        depths = touch(named(folder + "/depth/{}", seconds(kept, 0.004)))
+        start = time.process_time()
+        extras = find_frame_channels(Path(folder, "rgb"), n_frames, [f"{folder}/depth"])
+        duration = time.process_time() - start
+        found = {idx: extra.files[0] for idx, extra in enumerate(extras) if extra.files}
+        assert found == dict(zip(kept, depths, strict=True))
+        return duration
+
+    # A search through all pairs would take 100 times as long.
+    assert measure("long", 10_000) < 30 * measure("short", 1000)
 
 
 @pytest.mark.parametrize(
