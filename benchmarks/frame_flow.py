@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 
+from lib.checkpoints.weights import load_model
 from lib.files.images import read_image_shape
 from lib.files.videos import video_of_images
-from lib.files.weights import load_model
 from lib.optflow.sources import FlowOfFrame, FlowSettings, choose_flow_settings
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import ssn_superpixels
-from lib.files.weights import LoadedModel
+from lib.checkpoints.weights import LoadedModel
 from lib.runtime.pipeline_settings import EARLIER_SETTINGS, PipelineSettings
 from lib.slic import SoftAssignment
 from lib.superpixels import SuperpixelGraph

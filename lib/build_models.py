@@ -7,8 +7,8 @@ checkpoints. `arguments` are those of the model class in `model.py`, and overrid
 from pathlib import Path
 from typing import Any
 
+from lib.checkpoints.weights import LoadedModel, add_contours, load_model
 from lib.evaluation.methods import have_same_weights
-from lib.files.weights import LoadedModel, add_contours, load_model
 from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales, reads_flow
 from lib.runtime.defaults import (

@@ -16,7 +16,7 @@ from scipy.ndimage import gaussian_filter
 from lib import cli
 from lib.files.gdal import import_rasterio
 from lib.files.images import accept_image
-from lib.files.sequences import list_in_order
+from lib.pairing.sequences import list_in_order
 from lib.preprocessing.scaling import show_image
 
 # (shape of an image, number of superpixels), with edge cases of the grid.

@@ -11,8 +11,8 @@ import pytest
 from demo import make_depth
 from docs import make_api
 from helpers import write_video
+from lib.checkpoints.weights import file_sha256
 from lib.files.images import read_image
-from lib.files.weights import file_sha256
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 
 REPO_ROOT = Path(__file__).parent.parent

@@ -14,8 +14,8 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from helpers import NEEDS_FULL_GRAPH
 from lib.build_models import build_adapted_model
+from lib.checkpoints.weights import read_checkpoint
 from lib.files.images import accept_image
-from lib.files.weights import read_checkpoint
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, load_model, slic, superpixels
 
 CAT = torch.tensor(chelsea()).movedim(-1, 0)[None] / 255

@@ -5,7 +5,7 @@ import pytest
 import torch
 from skimage.data import astronaut
 
-from lib.files.weights import LoadedModel, save_checkpoint
+from lib.checkpoints.weights import LoadedModel, save_checkpoint
 from lib.preprocessing.network_input import InputScales
 from model import SSNModel
 from ssn_superpixels import Segmenter, load_model, slic

@@ -179,9 +179,9 @@ def test_short_names_are_aliases_in_any_order(first):
     program = f"""
 import {first} as first
 import model, lib.slic, lib.weights
-import ssn_superpixels.model, ssn_superpixels.lib.files.weights
+import ssn_superpixels.model, ssn_superpixels.lib.checkpoints.weights
 assert model is ssn_superpixels.model
-assert lib.weights is ssn_superpixels.lib.files.weights
+assert lib.weights is ssn_superpixels.lib.checkpoints.weights
 print(first.__name__)
 """
     assert run_apart(["-c", program], REPO_ROOT) == [f"ssn_superpixels.{first}"]

@@ -13,7 +13,7 @@ from skimage.data import coffee
 
 import lib
 from helpers import agreement
-from lib.files.weights import shipped_weights
+from lib.checkpoints.weights import shipped_weights
 from lib.plan import choose_factor
 from lib.segmenter import Segmenter
 
@@ -24,9 +24,9 @@ LIB = Path(lib.__file__).parent
 LAYERS = ["runtime", "method", "files", "cli"]
 METHOD_PACKAGES = ("preprocessing", "networks", "encoding", "postprocessing")
 ENTRANCES = {
-    ("layer", "lib.files.weights"),
+    ("layer", "lib.checkpoints.weights"),
     ("segmenter", "lib.files.images"),
-    ("segmenter", "lib.files.weights"),
+    ("segmenter", "lib.checkpoints.weights"),
     ("segmenter", "lib.legacy.stages"),
 }
 

@@ -20,9 +20,8 @@ from PIL import Image
 from skimage.draw import ellipse, polygon
 
 from lib.annotations.stored_labels import Shape, StoredLabels
-from lib.files.listing import read_lines
 from lib.files.reading import named_errors
-from lib.files.text import decode
+from lib.files.text import decode, read_lines
 from lib.postprocessing.connectivity import measure_boundaries
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError

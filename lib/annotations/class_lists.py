@@ -10,11 +10,11 @@ import yaml
 
 from lib.annotations.label_maps import color_key
 from lib.annotations.stored_labels import Key
-from lib.files.kinds import IMAGE_WORDS, PARTS
-from lib.files.listing import list_visible
-from lib.files.places import UNPACKED
 from lib.files.reading import named_errors
 from lib.files.text import read_text
+from lib.pairing.kinds import IMAGE_WORDS, PARTS
+from lib.pairing.listing import list_visible
+from lib.pairing.places import UNPACKED
 from lib.runtime.errors import InputError
 
 # Within a folder, the first pattern that matches a list is used.

@@ -17,9 +17,9 @@ from skimage.segmentation import clear_border
 
 from lib.annotations.stored_labels import Key, StoredLabels
 from lib.files.images import check_header, lay_over, read_stored
-from lib.files.places import folder_of
 from lib.files.reading import StoredImage, named_errors, opacity_of
 from lib.files.tiff import NODATA_TAG
+from lib.pairing.places import folder_of
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 

@@ -13,10 +13,10 @@ from lib.annotations.label_maps import is_pickled
 from lib.annotations.labels import GEOJSON, PICKLED, Labelled, is_unedited_output, read_files
 from lib.annotations.vector_files import VECTOR_SUFFIXES
 from lib.files.images import is_image
-from lib.files.kinds import LABEL_WORD
-from lib.files.listing import NAME, list_visible
-from lib.files.pairing import pair_files
-from lib.files.places import claim_files, folder_of, list_files
+from lib.pairing.kinds import LABEL_WORD
+from lib.pairing.listing import NAME, list_visible
+from lib.pairing.places import claim_files, folder_of, list_files
+from lib.pairing.rule import pair_files
 
 logger = logging.getLogger(__name__)
 

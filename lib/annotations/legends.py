@@ -14,8 +14,8 @@ from scipy import ndimage
 from skimage.measure import label as find_components
 
 from lib.annotations.stored_labels import Key
-from lib.files.kinds import PARTS
-from lib.files.places import folder_of
+from lib.pairing.kinds import PARTS
+from lib.pairing.places import folder_of
 
 logger = logging.getLogger(__name__)
 

@@ -9,10 +9,11 @@ from PIL import Image
 from lib.annotations.label_maps import cast_labels, read_label_map
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.files.images import read_image, read_image_shape, resize_image
-from lib.files.listing import list_folders, list_visible, read_lines
-from lib.files.sequences import list_in_order
+from lib.files.text import read_lines
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
 from lib.optflow.sources import FlowOfFrame, FlowSettings
+from lib.pairing.listing import list_folders, list_visible
+from lib.pairing.sequences import list_in_order
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.notices import log_once

@@ -39,21 +39,21 @@ from lib.datasets.bsds import find_ground_truth
 from lib.datasets.channels import find_channels
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
-from lib.files.kinds import IMAGE_WORDS, LABEL_WORD, PARTS
-from lib.files.listing import NAME, list_below, list_visible, log_left_out
 from lib.files.marks import read_mark
-from lib.files.places import (
+from lib.files.reading import advise_extraction
+from lib.files.stacks import is_video
+from lib.files.tiff import is_time_series
+from lib.files.values import split_array_name
+from lib.optflow.files import has_flow_layout
+from lib.pairing.kinds import IMAGE_WORDS, LABEL_WORD, PARTS
+from lib.pairing.listing import NAME, list_below, list_visible, log_left_out
+from lib.pairing.places import (
     describe_lacking,
     fixed_folder,
     leave_out_channels,
     leave_out_files,
 )
-from lib.files.reading import advise_extraction
-from lib.files.sequences import by_frame, find_videos, videos_of
-from lib.files.stacks import is_video
-from lib.files.tiff import is_time_series
-from lib.files.values import split_array_name
-from lib.optflow.files import has_flow_layout
+from lib.pairing.sequences import by_frame, find_videos, videos_of
 from lib.preprocessing.flow import FrameFlow
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, count_text, missing_path
@@ -64,7 +64,7 @@ logger = logging.getLogger(__name__)
 class FolderDataset(FileDataset):
     """The images of a folder or zip file with their ground truth, read lazily in the order of their names.
 
-    `label_places` are sources of ground truth, as described in `lib.files.places`. They may be relative to
+    `label_places` are sources of ground truth, as described in `lib.pairing.places`. They may be relative to
     `root`. Without them, the ground truth is first searched next to the images. If some images have none
     there, the search continues in all of `root`, and next to `root` if that has a name such as `images`. Zip
     files are searched last.

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from lib.checkpoints.weights import file_sha256, read_checkpoint
 from lib.datasets.base import FileDataset
 from lib.datasets.davis import read_split
-from lib.files.weights import file_sha256, read_checkpoint
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, SHIPPED_WEIGHTS
 
 logger = logging.getLogger(__name__)

@@ -1,0 +1,1 @@
+"""Read images, videos and arrays, and write files safely."""

@@ -56,3 +56,12 @@ def _is_word(word: str, encoding: str) -> bool:
     if encoding == "gb18030":
         return all(letter.encode("gb2312", "replace")[0] in _FREQUENT_CHINESE for letter in word)
     return scripts <= {"CJK", "HIRAGANA", "KATAKANA", "KATAKANA-HIRAGANA"} or scripts == {"HANGUL"}
+
+
+def read_lines(path: Path) -> list[str]:
+    """Read the lines of a text that are not blank. Unless it is Unicode, it is encoded as file names are."""
+    content = path.read_bytes()
+    encoding, text = next(iter(decode(content).items()))
+    if not encoding.startswith("utf"):
+        text = content.decode("utf-8-sig", errors="surrogateescape")
+    return [line.strip() for line in text.splitlines() if line.strip()]

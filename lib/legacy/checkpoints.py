@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from lib.files.state_dicts import measure_published_sizes
+from lib.checkpoints.state_dicts import measure_published_sizes
 from lib.legacy import composite
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from model import CompositeSSNModel, SSNModel, SuperpixelModel

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from lib.files.weights import LoadedModel, add_contours, read_checkpoint
+from lib.checkpoints.weights import LoadedModel, add_contours, read_checkpoint
 from lib.networks.detector import ContourNetwork
 
 

@@ -11,7 +11,7 @@ from typing import Any
 _PACKAGE = __name__.removesuffix(".runtime.moved_modules")
 
 _MOVED = {
-    "checkpoint": "files.weights",
+    "checkpoint": "checkpoints.weights",
     "connectivity": "postprocessing.connectivity",
     "contours": "legacy.fragments",
     "datasets.segmented_image": "datasets.base",
@@ -20,17 +20,18 @@ _MOVED = {
     "encoding.boundaries": "legacy.names",
     "evaluation.run": "evaluation.evaluate",
     "evaluation.scoring": "metrics",
+    "files.weights": "checkpoints.weights",
     "images": "files.images",
     "inference.geo": "outputs.geopackage",
     "inference.out_of_core": "legacy.names",
     "inputs": "preprocessing.network_input",
     "memory": "runtime.memory",
     "merging": "postprocessing.merge_tree",
-    "places": "files.places",
+    "places": "pairing.places",
     "recipe": "training",
     "settling": "postprocessing.refinement",
     "training_run": "training",
-    "weights": "files.weights",
+    "weights": "checkpoints.weights",
 }
 # Names that went to another module than the rest of theirs.
 _SPLIT_OFF = {

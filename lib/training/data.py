@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from lib.checkpoints.weights import read_checkpoint
 from lib.datasets.base import FileDataset, check_image, fingerprint
 from lib.datasets.folder import FolderDataset
 from lib.datasets.ground_truth import has_objects, survey_objects
 from lib.datasets.provenance import count_seen_files, describe_training_data, inherit_training_data
 from lib.datasets.splits import separate
-from lib.files.weights import read_checkpoint
 from lib.runtime import ranks
 from lib.runtime.errors import InputError, count_text
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.files.atomic import atomic_path, name_failed_write, prepare_out_dir
-from lib.files.weights import read_checkpoint, save_checkpoint
 from lib.legacy.runs import upgrade_run
 from lib.outputs.plots import Curve, plot_curves, save_figure
 from lib.runtime.errors import DamagedFileError, InputError

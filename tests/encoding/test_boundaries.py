@@ -9,7 +9,7 @@ import torch
 import train_base_model
 import train_contours
 from helpers import fails_with, make_quadrants
-from lib.files.weights import add_contours, load_model, read_checkpoint, save_checkpoint
+from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
 from lib.legacy.names import find_contours
 from lib.outputs.export import export_model
 from model import ContourNetwork

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from lib.checkpoints.weights import load_model, shipped_weights
 from lib.encoding.motion import remove_camera_motion
-from lib.files.weights import load_model, shipped_weights
 from lib.runtime import notices
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter

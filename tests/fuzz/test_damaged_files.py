@@ -13,9 +13,9 @@ from PIL import Image
 
 import inference_base_model
 from helpers import make_quadrants, write_annotations, write_video
+from lib.checkpoints.weights import load_model
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.folder import FolderDataset
-from lib.files.weights import load_model
 from lib.optflow.archive import FlowArchive, write_flow_archive
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.notices import silence_readers

@@ -23,9 +23,9 @@ import inference_base_model
 import segment
 import train_base_model
 from helpers import fails_with, make_quadrants
+from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.datasets.bsds import BSDSDataset
 from lib.files import hdf5
-from lib.files.weights import read_checkpoint, save_checkpoint
 from lib.runtime.errors import InputError, RunError
 from ssn_superpixels import Segmenter
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from lib.checkpoints.weights import load_model, shipped_weights
 from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS, N_FLOW_DESCRIPTORS
-from lib.files.weights import load_model, shipped_weights
 from lib.legacy.composite import CompositeSSNModel
 from lib.legacy.crops import ExtraContourCrops
 from lib.legacy.tasks import GatedBoundaryTask

@@ -19,9 +19,9 @@ import lib
 import segment
 import train_base_model
 import train_optflow_composite_model
+from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.cli import REPO_ROOT
 from lib.encoding import strips
-from lib.files.weights import load_model, read_checkpoint
 from lib.networks import registry
 from lib.networks.registry import register_architecture
 from lib.preprocessing.network_input import InputScales

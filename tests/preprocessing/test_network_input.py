@@ -4,7 +4,7 @@ import numpy as np
 import torch
 
 from helpers import make_quadrants
-from lib.files.weights import load_model
+from lib.checkpoints.weights import load_model
 from lib.outputs.export import export_model
 from ssn_superpixels import Segmenter, superpixels
 

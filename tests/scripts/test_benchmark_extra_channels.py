@@ -7,7 +7,7 @@ from PIL import Image
 import lib
 from benchmarks import benchmark_extra_channels as benchmark
 from helpers import make_quadrants, translated_frames, write_frames
-from lib.files.weights import shipped_weights
+from lib.checkpoints.weights import shipped_weights
 from lib.preprocessing.flow import check_flow
 from lib.segmenter import Segmenter
 

@@ -8,7 +8,7 @@ from PIL import Image
 
 import choose_settings
 from helpers import fails_with, make_quadrants
-from lib.files.weights import LoadedModel, load_model, read_checkpoint, save_checkpoint
+from lib.checkpoints.weights import LoadedModel, load_model, read_checkpoint, save_checkpoint
 from model import CompositeSSNModel
 
 

@@ -19,11 +19,11 @@ import export_model
 import train_base_model
 from demo import make_cells
 from helpers import import_rasterio, write_geotiff
+from lib.checkpoints.weights import read_checkpoint, shipped_weights
 from lib.classification import fitting
 from lib.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
-from lib.files.weights import read_checkpoint, shipped_weights
 from lib.outputs.annotations import objects_to_coco, objects_to_labelme
 from lib.runtime.errors import InputError, RunError
 

@@ -12,8 +12,8 @@ from PIL import Image
 import eval_base_model
 import eval_optflow_composite_model
 from helpers import fails_with, make_quadrants
+from lib.checkpoints.weights import file_sha256, shipped_weights
 from lib.evaluation.evaluate import MAIN_METRICS
-from lib.files.weights import file_sha256, shipped_weights
 from lib.metrics.definitions import REPORTED_METRICS, score_label_maps
 from lib.optflow.archive import write_flow_archive
 from lib.segmenter import Segmenter

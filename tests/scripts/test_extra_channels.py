@@ -8,7 +8,7 @@ import eval_optflow_composite_model
 import inference_optflow_composite_model
 import train_optflow_composite_model
 from helpers import fails_with, make_quadrants
-from lib.files.weights import load_model, save_checkpoint
+from lib.checkpoints.weights import load_model, save_checkpoint
 from lib.inference import Segmenter
 from lib.runtime.errors import RunError
 from model import CompositeSSNModel

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import train_base_model
-from lib.files.weights import add_contours, load_model, read_checkpoint, save_checkpoint
+from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
 from lib.training.run_folder import read_log
 from model import ContourNetwork
 

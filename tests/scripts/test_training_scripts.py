@@ -14,7 +14,7 @@ from PIL import Image
 import train_base_model
 import train_optflow_composite_model
 from helpers import make_quadrants
-from lib.files.weights import load_model, read_checkpoint
+from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.losses import RECONSTRUCTION_LOSSES
 from lib.runtime.errors import InputError
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from scipy.ndimage import distance_transform_edt
 
-from lib.files.weights import add_contours, load_model
+from lib.checkpoints.weights import add_contours, load_model
 from lib.losses import detector_loss
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import RunError

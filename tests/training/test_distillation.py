@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import train_base_model
-from lib.files.weights import load_model
+from lib.checkpoints.weights import load_model
 from lib.losses import distillation_loss
 from lib.runtime.pipeline_settings import HALF_RESOLUTION
 from lib.training import CountRange, Recipe

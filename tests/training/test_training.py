@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.datasets.base import count_held_out
-from lib.files.weights import load_model, read_checkpoint
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.signals import Stop
 from lib.training import CountRange, Recipe, RunSettings, run_training

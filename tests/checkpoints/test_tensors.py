@@ -5,7 +5,7 @@ import sys
 import pytest
 import torch
 
-from lib.files.tensors import encode_safetensors, read_safetensors
+from lib.checkpoints.tensors import encode_safetensors, read_safetensors
 from lib.runtime.errors import InputError
 
 safetensors_torch = pytest.importorskip("safetensors.torch", reason="needs safetensors")

@@ -12,10 +12,10 @@ from hypothesis import given, settings, strategies as st
 from lib.annotations.labels import find_labels
 from lib.datasets.channels import find_channels, find_frame_channels
 from lib.datasets.constraints import find_frame_labels, find_known_in_frames
-from lib.files.numbering import in_order
-from lib.files.pairing import Rule, pair_files
-from lib.files.places import Claim
-from lib.files.sequences import name_frames
+from lib.pairing.numbering import in_order
+from lib.pairing.places import Claim
+from lib.pairing.rule import Rule, pair_files
+from lib.pairing.sequences import name_frames
 from lib.runtime.errors import InputError
 
 START = 1_700_000_000

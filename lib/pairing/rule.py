@@ -2,12 +2,12 @@
 
 `pair_files` holds the rule. It compares
 
-1. names; see `lib.files.names`,
-2. numbers, for the sequences in which no name matches; see `lib.files.titles`,
+1. names; see `lib.pairing.names`,
+2. numbers, for the sequences in which no name matches; see `lib.pairing.titles`,
 3. timestamps or positions, but never for ground truth.
 
-No step gives an image the file of another scene; see `lib.files.scenes`. An image may remain without a file,
-so a gap never shifts the later frames.
+No step gives an image the file of another scene; see `lib.pairing.scenes`. An image may remain without a
+file, so a gap never shifts the later frames.
 """
 
 import logging
@@ -22,14 +22,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lib.files.kinds import (
+from lib.pairing.kinds import (
     DEPTH_WORD,
     IMAGE_WORDS,
     without_kinds,
     words_of,
 )
-from lib.files.names import match_names
-from lib.files.numbering import (
+from lib.pairing.names import match_names
+from lib.pairing.numbering import (
     count_steps,
     counter_of,
     frame_interval,
@@ -40,10 +40,10 @@ from lib.files.numbering import (
     read_numbers,
     read_timestamps,
 )
-from lib.files.places import Claim, folder_of
-from lib.files.scenes import are_other_splits, count_shared, keep_best, subject_of
-from lib.files.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
-from lib.files.titles import (
+from lib.pairing.places import Claim, folder_of
+from lib.pairing.scenes import are_other_splits, count_shared, keep_best, subject_of
+from lib.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
+from lib.pairing.titles import (
     is_doubtful,
     match_numbers,
     read_all_numbers,

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel
 
-from lib.files.weights import (
+from lib.checkpoints.weights import (
     load_model,
     read_checkpoint,
     save_checkpoint,

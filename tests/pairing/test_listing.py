@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from lib.datasets.davis import read_split
-from lib.files.listing import is_hidden, list_below, list_folders, list_visible
+from lib.pairing.listing import is_hidden, list_below, list_folders, list_visible
 
 
 def test_listings_skip_what_systems_and_editors_leave(tmp_path):

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from lib.checkpoints.state_dicts import describe_state_dict, reject_layer_state
+from lib.checkpoints.tensors import encode_safetensors, read_safetensors
 from lib.files.atomic import atomic_path
-from lib.files.state_dicts import describe_state_dict, reject_layer_state
-from lib.files.tensors import encode_safetensors, read_safetensors
 from lib.legacy.checkpoints import upgrade_arguments
 from lib.networks.detector import ContourNetwork
 from lib.plan import MergeSettings

@@ -10,11 +10,11 @@ from os.path import basename, dirname, join
 from pathlib import Path
 from typing import NamedTuple
 
-from lib.files.kinds import KIND_WORD, PARTS, Words, spell, without_kinds, words_of
-from lib.files.numbering import is_padded_more, original_names
-from lib.files.places import Claim, folder_of
-from lib.files.scenes import SceneIndex, are_other_splits, diverging_folders, subject_of
-from lib.files.sequences import FrameSequence
+from lib.pairing.kinds import KIND_WORD, PARTS, Words, spell, without_kinds, words_of
+from lib.pairing.numbering import is_padded_more, original_names
+from lib.pairing.places import Claim, folder_of
+from lib.pairing.scenes import SceneIndex, are_other_splits, diverging_folders, subject_of
+from lib.pairing.sequences import FrameSequence
 
 _N_FOLDERS = 3  # A title may repeat this many of the innermost folders.
 _UNIT = re.compile(r"(?i)(?<![a-z])[a-z]{1,2}(?=\*)")  # In t001 and in0001, the letters are not a title.

@@ -6,8 +6,6 @@ from collections.abc import Collection, Sequence
 from operator import attrgetter
 from pathlib import Path
 
-from lib.files.text import decode
-
 # Besides names that start with a dot, such as `._x` and `.ipynb_checkpoints`; in lower case.
 _SYSTEM_NAMES = {
     "thumbs.db",
@@ -57,15 +55,6 @@ def list_below(folder: Path) -> list[Path]:
             places += [f"{path}/{name}" for name in folders if os.path.islink(f"{path}/{name}")]
             found += [f"{path}/{name}" for name in files if not is_hidden([name])]
     return sorted(map(Path, filter(os.path.isfile, found)), key=attrgetter("parts"))
-
-
-def read_lines(path: Path) -> list[str]:
-    """Read the lines of a text that are not blank. Unless it is Unicode, it is encoded as file names are."""
-    content = path.read_bytes()
-    encoding, text = next(iter(decode(content).items()))
-    if not encoding.startswith("utf"):
-        text = content.decode("utf-8-sig", errors="surrogateescape")
-    return [line.strip() for line in text.splitlines() if line.strip()]
 
 
 def list_folders(folder: Path) -> list[Path]:

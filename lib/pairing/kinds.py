@@ -15,6 +15,11 @@ WORD = re.compile(r"[^\W\d_]+|\d+(?:\.\d+)?")
 PARTS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
 PARTS |= dict.fromkeys(("val", "valid", "validation"), "val")
 
+
+VIDEO_SUFFIXES = (
+    *(".3gp", ".avi", ".flv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts", ".ogv"),
+    *(".ts", ".vob", ".webm", ".wmv"),
+)
 IMAGE_WORDS = {"image", "images", "img", "imgs", "jpegimages", "leftimg8bit", "photo", "photos", "rgb"}
 
 _FRAME = "|".join([*sorted(IMAGE_WORDS), "colou?r", "frames?", "input"])

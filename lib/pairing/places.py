@@ -1,4 +1,4 @@
-"""List the files in the places that the user names, for `lib.files.pairing`, and suggest such places.
+"""List the files in the places that the user names, for `lib.pairing.rule`, and suggest such places.
 
 A place is a folder or zip file that holds the files, or one file, or a path in which `{name}` stands for the
 name of the photo: `masks/{name}_mask.png`. Without a folder, `{name}_mask.png` is beside the photos. For
@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 from unicodedata import normalize
 
-from lib.files.kinds import CHANNEL_WORD, FRAME_OR_LABEL_WORD, FRAME_WORD, without_kinds
-from lib.files.listing import NAME, list_below
-from lib.files.numbering import numbers_of
-from lib.files.sequences import list_other_images
+from lib.pairing.kinds import CHANNEL_WORD, FRAME_OR_LABEL_WORD, FRAME_WORD, without_kinds
+from lib.pairing.listing import NAME, list_below
+from lib.pairing.numbering import numbers_of
+from lib.pairing.sequences import list_other_images
 from lib.runtime.errors import InputError
 
 UNPACKED = "superpixels_unpacked_"  # starts the names of temporary folders of zip files

@@ -17,10 +17,9 @@ from os.path import basename, dirname, splitext
 from pathlib import Path
 from typing import Any, TypeVar
 
-from lib.files.kinds import DEPTH_WORD, KIND_WORD, PARTS, Words, spell, words_of
-from lib.files.listing import is_hidden
-from lib.files.places import Claim
-from lib.files.reading import VIDEO_SUFFIXES
+from lib.pairing.kinds import DEPTH_WORD, KIND_WORD, PARTS, VIDEO_SUFFIXES, Words, spell, words_of
+from lib.pairing.listing import is_hidden
+from lib.pairing.places import Claim
 
 T = TypeVar("T")
 

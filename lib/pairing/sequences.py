@@ -11,19 +11,19 @@ from pathlib import Path
 
 from PIL import Image
 
-from lib.files.kinds import (
+from lib.pairing.kinds import (
     CHANNEL_WORD,
     DEPTH_WORD,
     FRAME_WORD,
     IMAGE_WORDS,
     LABEL_WORD,
     PARTS,
+    VIDEO_SUFFIXES,
     spell,
     without_kinds,
 )
-from lib.files.listing import list_visible
-from lib.files.numbering import in_order, mark_clock, original_names, read_numbers, split_names
-from lib.files.reading import VIDEO_SUFFIXES
+from lib.pairing.listing import list_visible
+from lib.pairing.numbering import in_order, mark_clock, original_names, read_numbers, split_names
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import numpy as np
 
-from lib.files.kinds import Words, spell
-from lib.files.listing import NAME
-from lib.files.numbering import counter_of
-from lib.files.pairing import ANNOTATION_NUMBER, Match, group_claims, match_sequences
-from lib.files.places import Claim, folder_of, for_all_scenes
-from lib.files.scenes import are_other_splits
-from lib.files.sequences import find_videos
+from lib.pairing.kinds import Words, spell
+from lib.pairing.listing import NAME
+from lib.pairing.numbering import counter_of
+from lib.pairing.places import Claim, folder_of, for_all_scenes
+from lib.pairing.rule import ANNOTATION_NUMBER, Match, group_claims, match_sequences
+from lib.pairing.scenes import are_other_splits
+from lib.pairing.sequences import find_videos
 from lib.runtime.errors import InputError
 
 

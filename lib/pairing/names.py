@@ -1,4 +1,4 @@
-"""Find the images that files are named after. This is the first step of `lib.files.pairing`."""
+"""Find the images that files are named after. This is the first step of `lib.pairing.rule`."""
 
 import re
 from collections import Counter, defaultdict
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from lib.files.kinds import (
+from lib.pairing.kinds import (
     FRAME_OR_EXTRA_WORD,
     FRAME_OR_LABEL_WORD,
     WORD,
@@ -17,9 +17,9 @@ from lib.files.kinds import (
     without_kinds,
     words_of,
 )
-from lib.files.numbering import ADDED_BY_TOOLS, is_padded_more
-from lib.files.places import NUMBER, OME, Claim, folder_of
-from lib.files.scenes import SceneIndex, subject_of, subjects_in
+from lib.pairing.numbering import ADDED_BY_TOOLS, is_padded_more
+from lib.pairing.places import NUMBER, OME, Claim, folder_of
+from lib.pairing.scenes import SceneIndex, subject_of, subjects_in
 
 _DRIVE_SPLIT = re.compile(r"(?<=^\d\d)_(training|test)$")  # The labels of DRIVE omit it.
 

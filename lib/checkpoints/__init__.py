@@ -1,0 +1,1 @@
+"""Load, check and save the weights of models."""

@@ -1,0 +1,1 @@
+"""Decide from their names which files belong together. Start with `rule.py`."""
