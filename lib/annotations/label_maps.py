@@ -1,7 +1,6 @@
 """Read label maps from image files and .npy files."""
 
 import logging
-import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ from lib.annotations.stored_labels import Key, StoredLabels
 from lib.files.images import check_header, lay_over, read_stored
 from lib.files.reading import StoredImage, named_errors, opacity_of
 from lib.files.tiff import NODATA_TAG
-from lib.pairing.places import folder_of
+from lib.pairing.places import folder_of, without_shared_start
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
@@ -82,10 +81,9 @@ class LabelMapFile:
 
 def own_folders(file: Path, image: Path | None) -> Sequence[str]:
     """Return the folders of a label file that its image is not in. Those above both say nothing about it."""
-    folder = Path(folder_of(file))
     if image is None:
-        return folder.parts[-1:]
-    return folder.relative_to(os.path.commonpath([folder, folder_of(image)])).parts
+        return Path(folder_of(file)).parts[-1:]
+    return without_shared_start(folder_of(file), folder_of(image))[0]
 
 
 def read_label_map(file: Path, size: tuple[int, int] | None = None, *, is_named: bool = False) -> np.ndarray:

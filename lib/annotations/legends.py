@@ -1,7 +1,6 @@
 """Assign classes to the labels of a dataset, and guess them for label maps that state none."""
 
 import logging
-import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -15,7 +14,7 @@ from skimage.measure import label as find_components
 
 from lib.annotations.stored_labels import Key
 from lib.pairing.kinds import PARTS
-from lib.pairing.places import folder_of
+from lib.pairing.places import folder_of, without_shared_start
 
 logger = logging.getLogger(__name__)
 
@@ -159,8 +158,7 @@ def _find_class_folders(legends: Sequence[Legend], *, has_parts: bool) -> list[s
     """Return the innermost folder of each label map that names neither a split, nor masks, nor its image."""
     folders = []
     for legend in legends:
-        paths = folder_of(legend.file), folder_of(legend.image)
-        own, of_image = (Path(path).relative_to(os.path.commonpath(paths)).parts for path in paths)
+        own, of_image = without_shared_start(folder_of(legend.file), folder_of(legend.image))
         shared = set() if has_parts else set(_WORD.findall(" ".join(of_image)))
         names = (name for name in reversed(own) if name not in (*of_image, legend.image.stem))
         folders.append(next((name for name in names if not _is_generic(name, shared)), ""))

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, lru_cache
 from itertools import chain
-from os.path import abspath, basename, dirname, isabs, join, split, splitext
+from os.path import abspath, basename, dirname, isabs, join, normcase, split, splitext
 from pathlib import Path
 from typing import Any
 from unicodedata import normalize
@@ -121,7 +121,8 @@ def ask_to_choose(
         if "**" in scenes and list_below(file.parent) == [file] and file.parent.name == basename(scenes):
             path = scenes  # in other scenes, the file may not be named after its image
         path = path.partition(f".zip{os.sep}")[2] or path
-        return path if os.path.relpath(path).startswith(os.pardir) else os.path.relpath(path)
+        below, rest_of_cwd = without_shared_start(abspath(path), os.getcwd())
+        return path if rest_of_cwd else str(Path(*below))
 
     texts = [
         f"`{parameter}` {' '.join(shlex.quote(place) for place in dict.fromkeys(map(place_of, files)))}"
@@ -263,6 +264,17 @@ def _pattern_of(place: str) -> re.Pattern[str]:
     after = "(?P=name)".join(map(translate, rest))
     suffix = "" if Path(place).suffix else r"(\.[^./]+)?"
     return re.compile(f"(?P<folder>{above}){translate(before)}(?P<name>.+?){after}{suffix}")
+
+
+def without_shared_start(path: str, other: str) -> tuple[Sequence[str], Sequence[str]]:
+    """Return the parts of two absolute paths after those that they share.
+
+    Unlike `os.path.relpath` and `os.path.commonpath`, this accepts paths on different Windows drives.
+    """
+    parts, other_parts = Path(path).parts, Path(other).parts
+    while parts and other_parts and normcase(parts[0]) == normcase(other_parts[0]):
+        parts, other_parts = parts[1:], other_parts[1:]
+    return parts, other_parts
 
 
 def folder_of(file: Path) -> str:

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from lib.pairing.kinds import DEPTH_WORD, KIND_WORD, PARTS, VIDEO_SUFFIXES, Words, spell, words_of
 from lib.pairing.listing import is_hidden
-from lib.pairing.places import Claim
+from lib.pairing.places import Claim, without_shared_start
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ class SceneIndex:
         candidates = self.images.get(key, {})
         if len(candidates) <= 1:
             return list(candidates)
-        below = os.path.relpath(scene, self.root)
+        below = os.sep.join(without_shared_start(scene, self.root)[0])
         subjects = tuple(subject for subject in subjects_in(below) if subject in self.subjects)
         equal = [each for each in self._scenes_with.get(subjects, ()) if each in candidates]
         words = tuple(word for word in words_of(below) if word in self._scenes_with)
