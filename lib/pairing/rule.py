@@ -1,13 +1,6 @@
-"""Pair images with their ground truth, mask constraints, depth and flow.
+"""Pair images with files by name, then by frame number, and last by timestamp or position.
 
-`pair_files` holds the rule. It compares
-
-1. names; see `lib.pairing.names`,
-2. numbers, for the sequences in which no name matches; see `lib.pairing.titles`,
-3. timestamps or positions, but never for ground truth.
-
-No step gives an image the file of another scene; see `lib.pairing.scenes`. An image may remain without a
-file, so a gap never shifts the later frames.
+An image may remain without a file, so a gap never shifts the later frames.
 """
 
 import logging
@@ -35,6 +28,7 @@ from lib.pairing.numbering import (
     frame_interval,
     frame_numbers,
     has_gaps,
+    in_order,
     numbers_of,
     original_names,
     read_numbers,
@@ -62,6 +56,7 @@ _MAX_FRAMES_PER_FILE = 2  # Depth at a lower rate than this is too old for the f
 
 _IMAGE_FOLDER = re.compile(rf"(?i)(^|{re.escape(os.sep)})({'|'.join(IMAGE_WORDS)})(?![a-z])")
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
+_WHOLE_SECONDS = re.compile(r"(?<!\d)1\d{9}(?=[_-]\d)")  # of a Unix time with nanoseconds
 ANNOTATION_NUMBER = r"(?<=\d)\.\d"  # as in 0007.0.png
 
 
@@ -130,16 +125,19 @@ def pair_files(
         if may_match:
             _link_by_number(links, videos, groups, ignored, is_strict=not by_order)
         if by_order and are_labels:  # The masks of all objects of a frame have one position.
-            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|\D+")
+            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|(?<=\d)\D+")
             _link_by_order(links, sequences, groups, ignored, may_be_sparse=True)
         elif by_order:
             _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
+    if by_order and are_labels:
+        _link_complete_folder(links, list(images), claims)
     found: dict[Path, list[Claim]] = defaultdict(list)
+    may_cross_splits = by_order or not are_labels  # Ground truth of another split would spoil the scores.
     for claim in filter(links.__contains__, claims):
         for image in links[claim][0]:
             if not are_other_splits(folder_of(image), dirname(claim.name)):
                 found[image].append(claim)
-            elif not are_labels and claim.is_stated(dirname(claim.path)):
+            elif (may_cross_splits or is_in_video_file(image)) and claim.is_stated(dirname(claim.path)):
                 log_once(logger, "other split", "%s is in another split than its image %s", claim.file, image)
                 found[image].append(claim)
     return {
@@ -201,7 +199,9 @@ def match_sequences(
 
 def _have_disjoint_numbers(images: Sequence[Path], claims: Sequence[Claim]) -> bool:
     """Return True if all images are numbered, and no file has one of their numbers, as with timestamps."""
-    own = [{*map(float, _NUMBER.findall(image.stem))} for image in images]
+    own = [{*map(float, _NUMBER.findall(_WHOLE_SECONDS.sub("", image.stem)))} for image in images]
+    constant = set.intersection(*own)  # The number of a camera identifies no frame.
+    own = [each - constant for each in own]
     numbers = {float(number) for claim in claims for number in _NUMBER.findall(claim.name)}
     return all(own) and numbers.union(map(int, numbers)).isdisjoint(set().union(*own))
 
@@ -283,28 +283,58 @@ def _link_by_order(
     matched = list(match_sequences(videos, groups, images_of, is_strict=False, ignored=ignored))
     # A video file takes the only sequence despite its title, as clip_small.mp4 takes the files of clip.mp4.
     is_forced = not matched and any(is_in_video_file(each.frames[0]) for each in videos)
-    if is_forced and [len(each.frames) for each in find_videos(groups)] == [len(videos[0].frames)]:
-        matched = [(find_videos(groups)[0], videos[0])]
-    complete: list[tuple[str, ...]] = []  # the numbers of a sequence that has a file for each frame
+    if is_forced and len(sequences := find_videos(groups)) == 1:
+        matched = [(sequences[0], videos[0])]
+    # Labels of only some frames count like a sequence that has a file for each frame, or else from 0.
+    complete: list[tuple[str, ...]] = []
+    chosen: list[tuple[str, ...]] = []  # the numbers in `complete` that the frames got
     for files, video in sorted(matched, key=lambda each: -len(each[0].frames)):
-        n_paired = sum(groups[name][0] in links for name in files.frames)
-        if not is_in_video_file(video.frames[0]):
+        numbers = [*map(numbers_of, files.frames)]
+        if may_be_sparse and set(numbers) <= set(complete) and len(chosen) == len(video.frames):
+            indices = [*map({number: idx for idx, number in enumerate(numbers)}.get, chosen)]
+        elif is_in_video_file(video.frames[0]):
+            indices, rule = _align_with_video_file([int(frame.name) for frame in video.frames], files.frames)
+            rule = Rule.POSITION if is_forced else rule
+            if may_be_sparse and None in indices:
+                continue
+        else:
+            n_paired = sum(groups[name][0] in links for name in files.frames)
             indices, rule = align(video.frames, files.frames, n_paired)
             if len(indices) - indices.count(None) <= max(n_paired, rule is Rule.POSITION):
                 continue  # The position of a single file is not evidence.
-        else:
-            indices, rule = _align_with_video_file([int(frame.name) for frame in video.frames], files.frames)
-            rule, numbers = Rule.POSITION if is_forced else rule, [*map(numbers_of, files.frames)]
-            if None not in indices:
-                complete = [numbers[idx] for idx in indices if idx is not None]
-            elif may_be_sparse:  # Labels of only some frames count like the complete ones, or else from 0.
-                if set(complete).isdisjoint(numbers):
-                    continue
-                indices = [*map({number: idx for idx, number in enumerate(numbers)}.get, complete)]
+        if None not in indices:
+            complete, chosen = numbers, [numbers[idx] for idx in indices if idx is not None]
         links |= {claim: ([], rule) for name in files.frames for claim in groups[name]}
         for frame, idx in zip(video.frames, indices, strict=True):
             for claim in () if idx is None else groups[files.frames[idx]]:
                 links[claim][0].append(frame)
+
+
+def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequence[Claim]) -> None:
+    """Link by position if a named folder has the masks of as many frames as are read, with other numbers.
+
+    Masks with equal numbers are the objects of one frame. Names that match are a coincidence only if the
+    masks count from 0 or 1.
+    """
+    groups = defaultdict(list)
+    for claim in claims:
+        if claim.file.parent == Path(claim.place) and not claim.image_paths:
+            name = re.sub(f"{ANNOTATION_NUMBER}$", "", claim.file.stem)
+            groups[Path("_".join(_NUMBER.findall(name) or [name]) + ".png")].append(claim)
+    if len(groups) != len(frames):
+        return
+    names = in_order(groups)
+    numbers = counter_of(names)
+    is_counted = numbers in (list(range(len(names))), list(range(1, len(names) + 1)))
+    if (links and not is_counted) or (numbers and numbers == counter_of(frames)):
+        return
+    frame_of = {claim: frame for name, frame in zip(names, frames, strict=True) for claim in groups[name]}
+    unused = frame_of.keys() - links.keys()
+    if len(unused) < len(frame_of) and len({frame_of[claim] for claim in unused}) == len(frames):
+        return  # The folder also holds the masks of another video.
+    if unused or any(links[claim][0] != [frame] for claim, frame in frame_of.items()):
+        links.clear()
+        links |= {claim: ([frame], Rule.POSITION) for claim, frame in frame_of.items()}
 
 
 def align(frames: Sequence[Path], files: Sequence[Path], n_paired: int) -> tuple[list[int | None], Rule]:

@@ -17,7 +17,6 @@ from lib.pairing.places import Claim, folder_of, for_all_scenes
 from lib.pairing.rule import ANNOTATION_NUMBER, Match, group_claims, match_sequences
 from lib.pairing.scenes import are_other_splits
 from lib.pairing.sequences import find_videos
-from lib.runtime.errors import InputError
 
 
 def describe_shift(
@@ -59,8 +58,10 @@ def _is_shifted(labels: list[int], frames: list[int]) -> bool:
     return is_early or is_late
 
 
-def reject_two_readings(images: Collection[Path], pairs: Mapping[Path, Match], parameter: str) -> None:
-    """Raise `InputError` if either number in names such as mask_1_3.png may be that of the image.
+def describe_two_readings(
+    images: Collection[Path], pairs: Mapping[Path, Match], parameter: str
+) -> str | None:
+    """Describe names such as mask_1_3.png, in which either number may be that of the image; None without any.
 
     The second number is that of an object if it counts from 0 or 1, or has fewer values than the first.
     """
@@ -83,4 +84,5 @@ def reject_two_readings(images: Collection[Path], pairs: Mapping[Path, Match], p
             start = for_all_scenes(str(files[words].absolute().parent), image, images) + os.sep + start
             patterns = f"{start}{NAME}{middle}*{end}", f"{start}*{middle}{NAME}{end}"
             choices = ", or ".join(f"`{parameter}` {shlex.quote(pattern)}" for pattern in patterns)
-            raise InputError(f"{files[words]} may belong to {image.name} or {other.name}; choose: {choices}")
+            return f"{files[words]} may belong to {image.name} or {other.name}; choose: {choices}"
+    return None

@@ -1,6 +1,7 @@
 """Repeated frames are recognized after compression, and real changes are not taken for noise."""
 
 import io
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -61,6 +62,13 @@ def test_a_small_object_moves_under_noise(side, contrast):
 
 def test_a_faint_object_moves_on_a_texture_without_noise():
     assert not is_repeat(*(draw_square(GRAVEL[:96, :128], 8, 5, left) for left in (50, 51)))
+
+
+def test_a_faint_cell_moves_through_a_dark_and_noisy_video():
+    rng, (rows, columns) = np.random.default_rng(0), np.mgrid[:64, :96]
+    cells = [np.hypot(rows - 32, columns - left) <= 10 for left in range(25, 31)]
+    grays = [np.rint(6 + 5 * cell + rng.normal(0, 0.6, cell.shape)).astype(np.uint8) for cell in cells]
+    assert not any(is_repeat(*pair) for pair in pairwise(np.dstack(3 * [gray]) for gray in grays))
 
 
 def test_a_part_of_the_frame_moves_by_a_fraction_of_a_pixel():

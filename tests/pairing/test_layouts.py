@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 
 import lib
+from lib.datasets.channels import find_frame_channels
 from lib.datasets.constraints import find_known_in_frames
 from lib.runtime.errors import InputError
 
@@ -29,10 +30,12 @@ def write_files(names):
     pixels = np.zeros((16, 24), np.uint8)
     pixels[:, :8] = 255
     entries = defaultdict(list)
-    for name in dict.fromkeys(names):
+    for name in names:
         file, _, entry = name.partition(":")
         Path(file).parent.mkdir(parents=True, exist_ok=True)
-        if entry:
+        if file.endswith(".mp4"):
+            Path(file).touch()
+        elif entry:
             entries[file].append(entry)
         elif file.endswith(".npy"):
             np.save(file, np.zeros((16, 24, 2), np.float32))
@@ -44,17 +47,25 @@ def write_files(names):
         Path(file).write_text(json.dumps({"images": images, "annotations": shapes}))
 
 
-def find_pairs(task, given, *sources):
+def find_pairs(names, task, given, *sources):
     """Return the files of each image that has some."""
     if task in ("images", "videos"):
         dataset = lib.FolderDataset(
             Path(given), label_places=sources, flow_paths=[] if task == "videos" else None
         )
         images, files = dataset.image_files, dataset.label_files
-    elif task == "within":
-        images = sorted(Path(given).iterdir())
-        known = find_known_in_frames(sources, Path(given), len(images), parameter="within")
-        files = [[label.file for label in labels] for labels in known]
+    elif task in ("within", "frames"):
+        given, _, step = given.partition("::")
+        video, every = Path(given), int(step or 1)
+        images = [name for name in names if re.match(rf"{given}[:/]\w+(\.jpg)?$", name)][::every]
+        if task == "within":
+            known = find_known_in_frames(sources, video, len(images), every, parameter="within")
+            files = [[label.file for label in labels] for labels in known]
+        else:
+            files = [extra.files for extra in find_frame_channels(video, len(images), sources, every=every)]
+    elif task == "groups":
+        videos = lib.FolderDataset(Path(given), flow_paths=[]).videos.values()
+        images, files = zip(*((video.frames[0], video.frames[1:]) for video in videos), strict=True)
     elif task == "extra":
         images = sorted(Path().glob(given))
         files = [extra.files for extra in lib.find_channels(images, sources)]
@@ -72,10 +83,11 @@ def test_layout(tmp_path, monkeypatch, command, listing):
     monkeypatch.chdir(tmp_path)
     listing, _, error = listing.partition("!")
     lines = [each.split() for line in listing.splitlines() for each in expand(line)]
-    write_files(name for line in lines for name in line if name != "=")
+    names = sorted({name for line in lines for name in line} - {"="})
+    write_files(names)
     if error:
         with pytest.raises(InputError, match=error.strip()):
-            find_pairs(*command.split())
+            find_pairs(names, *command.split())
     else:
         expected = {line[0]: [name.partition(":")[0] for name in line[2:]] for line in lines if "=" in line}
-        assert find_pairs(*command.split()) == expected
+        assert find_pairs(names, *command.split()) == expected

@@ -1,8 +1,8 @@
 """The rule that pairs frames with files, and the order of frames."""
 
+import cProfile
 import logging
 import tempfile
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from lib.annotations.labels import find_labels
-from lib.datasets.channels import find_channels, find_frame_channels
+from lib.datasets.channels import find_channels
 from lib.datasets.constraints import find_frame_labels, find_known_in_frames
 from lib.pairing.numbering import in_order
 from lib.pairing.places import Claim
@@ -40,6 +40,13 @@ def touch(files):
 
 def pair_images(images, source):
     return {extra.image: extra.files[0] for extra in find_channels(images, [source]) if extra.files}
+
+
+def count_calls(function, *args, **kwargs):
+    """Return the result of a function and the number of calls within it, which no other process affects."""
+    profile = cProfile.Profile()
+    result = profile.runcall(function, *args, **kwargs)
+    return result, sum(entry.callcount for entry in profile.getstats())
 
 
 def pair_frames(frames, files):
@@ -203,21 +210,14 @@ def test_two_sequences_with_timestamps_need_a_choice():
     assert list(pair_images(frames, "other/depth_{name}.png").values()) == depths
 
 
-@pytest.mark.integration
-def test_the_time_grows_linearly_with_the_number_of_timestamps():
-    def measure(folder, n_frames):
-        kept = [idx for idx in range(n_frames) if idx % 1000 != 500]
-        touch(named(folder + "/rgb/{}", seconds(range(n_frames))))
-        depths = touch(named(folder + "/depth/{}", seconds(kept, 0.004)))
-        start = time.process_time()
-        extras = find_frame_channels(Path(folder, "rgb"), n_frames, [f"{folder}/depth"])
-        duration = time.process_time() - start
-        found = {idx: extra.files[0] for idx, extra in enumerate(extras) if extra.files}
-        assert found == dict(zip(kept, depths, strict=True))
-        return duration
-
-    # A search through all pairs would take 100 times as long.
-    assert measure("long", 10_000) < 30 * measure("short", 1000)
+@pytest.mark.parametrize(("name", "n_frames"), [("{:.6f}", 100), ("{:.6f}", 1000), ("cam0_{:.6f}", 100)])
+def test_pairing_by_timestamp_takes_a_fixed_amount_of_work_per_frame(name, n_frames):
+    kept = [idx for idx in range(n_frames) if idx % 100 != 50]
+    frames = touch(named(f"rgb/{name}", seconds(range(n_frames), 0.175)))
+    depths = touch(named(f"depth/{name}", seconds(kept, 0.179)))
+    found, n_calls = count_calls(pair_images, frames, "depth")
+    assert found == {frames[idx]: depth for idx, depth in zip(kept, depths, strict=True)}
+    assert n_calls < 1400 * n_frames  # Comparing names and frame numbers first takes 600 more per frame.
 
 
 @pytest.mark.parametrize(
@@ -275,6 +275,13 @@ def test_labels_of_one_frame_of_a_video(video, mask, source):
     assert list(found) == [3]
     assert find_known_in_frames([source], Path(video), 5, parameter="within")[3][0].file == file
     assert [label.file for label in found[3]] == [file]
+
+
+def test_two_readings_of_the_masks_of_still_images_cause_a_warning(caplog):
+    images = touch(named("images/{}", range(1, 8)))
+    touch(named("masks/{}", ["1_3", "1_7", "2_5"]))
+    assert list(pair_truth(images, "masks")) == images[:2]
+    assert "may belong to 1.png or 3.png" in caplog.text
 
 
 def test_only_constraints_of_a_video_file_may_count_from_1():
@@ -368,13 +375,12 @@ def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
             assert pair_truth([image], source).get(image) == together.get(image)
 
 
-@pytest.mark.integration
-def test_the_time_grows_linearly_with_the_number_of_scenes():
+def test_the_work_grows_linearly_with_the_number_of_scenes():
     def measure(n_scenes):
         images = [Path(f"rgb/scene{idx}/cam_{n}.jpg") for idx in range(n_scenes) for n in range(2)]
         claims = [Claim(Path(f"depth/scene{2 * idx}/zed_0.png")) for idx in range(n_scenes)]
-        start = time.process_time()
-        assert len(pair_files(images, claims, are_labels=False, by_order=True)) == n_scenes // 2
-        return time.process_time() - start
+        pairs, n_calls = count_calls(pair_files, images, claims, are_labels=False, by_order=True)
+        assert len(pairs) == n_scenes // 2
+        return n_calls
 
-    assert measure(2000) < 30 * measure(200)  # A comparison of all scenes would take 100 times as long.
+    assert measure(400) < 5 * measure(100)  # A comparison of all scenes would take 16 times as many calls.
