@@ -55,3 +55,16 @@ def make_clip(n_frames, shape=(64, 96), *, start=24):
     )
     coats = [np.roll(ground[::-1], 3 * idx, axis=1) // 2 + np.uint8([170, 0, 0]) for idx in range(n_frames)]
     return np.where(masks[..., None], coats, ground), masks
+
+
+def make_two_disks(n_frames):
+    """Return frames (T, 96, 160, 3) and labels of two disks that move by 3 pixels, and of a still square.
+
+    The disks 1 and 2 start at (x, y) = (30, 30) and (130, 68). The square 3 lies at (130, 20).
+    """
+    idx, rows, cols = np.indices((n_frames, 96, 160))
+    disks = np.hypot(rows - 30, cols - 30 - 3 * idx) < 16, np.hypot(rows - 68, cols - 130 + 3 * idx) < 16
+    labels = np.select([*disks, (abs(rows - 20) < 11) & (abs(cols - 130) < 11)], [1, 2, 3])
+    colors = np.array([(50, 80, 50), (190, 30, 20), (20, 40, 190), (190, 180, 30)])
+    texture = gravel()[rows, cols + np.choose(labels, [0, 100 - 3 * idx, 200 + 3 * idx, 0])] // 4
+    return np.uint8(colors[labels] + texture[..., None]), labels

@@ -6,8 +6,10 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings, strategies as st
 from PIL import Image
+from scipy.ndimage import binary_dilation
 from skimage.data import astronaut, chelsea, horse
 
 from benchmarks.benchmark_clicks import click_and_score
@@ -15,6 +17,7 @@ from lib import interactive as selecting
 from lib.interactive import ObjectSelector
 from lib.runtime.errors import InputError
 from lib.video.tracking import Tracker
+from scenes import make_two_disks
 from ssn_superpixels import Segmenter, shipped_weights
 
 ROW, COL = np.indices((120, 200))
@@ -249,3 +252,64 @@ def test_focus_is_on_the_object_of_each_point(segmenter):
     plain, focused = (segmenter(IMAGE, 40, focus=points) for points in (None, [(60, 60), (50, 150)]))
     for is_disc in (IS_RED, IS_BLUE):
         assert len(np.unique(focused.labels[is_disc])) > 1.5 * len(np.unique(plain.labels[is_disc]))
+
+
+@pytest.fixture(scope="module")
+def discs(segmenter):
+    return segmenter(IMAGE, 60)
+
+
+def test_clicks_correct_an_initial_mask_and_keep_the_rest(discs):
+    is_stripe = (ROW > 105) & (COL % 2 == 0) & (COL < 40)  # No region has this shape.
+    initial = (IS_RED & (COL < 60)) | IS_BLUE | is_stripe
+    selector = discs.selector(initial)
+    np.testing.assert_array_equal(selector.mask, initial)
+    grown = selector.add((60, 78))
+    assert grown[np.hypot(ROW - 60, COL - 60) < 32].all()  # There is no seam at the end of the initial mask.
+    np.testing.assert_array_equal(grown[:, 110:], initial[:, 110:])
+    corrected = selector.add((50, 150), is_positive=False)
+    assert not corrected[:, 110:].any()
+    assert iou(corrected & ~is_stripe, IS_RED) > 0.95
+    np.testing.assert_array_equal(corrected[105:], is_stripe[105:])
+    np.testing.assert_array_equal(selector.undo(), grown)
+    np.testing.assert_array_equal(selector.undo(), initial)
+    np.testing.assert_array_equal(selector.add((60, 78)), grown)
+
+
+def test_a_negative_click_leaves_no_fragment_of_an_inexact_mask(discs):
+    selector = discs.selector(IS_RED | np.roll(IS_BLUE, 1, axis=1))
+    np.testing.assert_array_equal(selector.add((50, 150), is_positive=False), IS_RED)
+
+
+def test_a_first_negative_click_removes_the_leak_and_not_the_object(portrait):
+    head = portrait.select([(60, 110)])
+    row, col = np.indices(head.shape)
+    is_leak = (np.hypot(row - 60, col - 150) < 22) & ~head
+    mask = portrait.selector(head | is_leak).add((60, 158), is_positive=False)
+    assert mask[head].mean() > 0.95
+    assert mask[is_leak].mean() < 0.5
+
+
+def test_forms_of_an_initial_mask(discs):
+    for mask in (255 * IS_RED.astype(np.uint8), torch.tensor(IS_RED), IS_RED.tolist()):
+        np.testing.assert_array_equal(discs.selector(mask).mask, IS_RED)
+    np.testing.assert_array_equal(discs.selector(IS_RED & False).add((60, 60)), discs.select([(60, 60)]))
+    for mask, message in (
+        (IS_RED.T, r"must have the shape \(120, 200\), got \(200, 120\)"),
+        (IS_RED + 2 * IS_BLUE, "binary mask of one object"),
+        (0.9 * IS_RED, "binary mask of one object"),
+    ):
+        with pytest.raises(InputError, match=message):
+            discs.selector(mask)
+
+
+def test_an_initial_mask_ends_at_the_mask_of_the_image(segmenter):
+    selector = segmenter(IMAGE, 60, mask=COL < 150).selector(IS_BLUE)
+    np.testing.assert_array_equal(selector.mask, IS_BLUE & (COL < 150))
+
+
+def test_a_negative_click_also_removes_tiny_regions_at_the_rim(segmenter):
+    (image_rgb,), (labels,) = make_two_disks(1)
+    regions = segmenter(image_rgb, 100)
+    selector = regions.selector(binary_dilation(labels == 1, iterations=2) | (labels == 2))
+    np.testing.assert_array_equal(selector.add((30, 30), is_positive=False), labels == 2)

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from benchmarks import benchmark_clicks, benchmark_gpu
+from benchmarks import benchmark_clicks, benchmark_corrections, benchmark_gpu
 from lib.cli import REPO_ROOT
+from scenes import make_two_disks
 
 pytestmark = pytest.mark.integration
 
@@ -30,6 +31,17 @@ def test_benchmark_of_clicks(davis_root, capsys, monkeypatch):
     assert list(results) == ["select", "grab_cut", "walk_pixels"]
     assert all(ious[-1] > max(0.85, ious[0]) for ious in results["select"])
     assert re.search(r"select: IoU [\d. ]+ after 1, 2, 3, 5, 8 clicks; NoC@85 \d", capsys.readouterr().out)
+
+
+def test_benchmark_of_corrections(tmp_path, capsys):
+    for kind, arrays in zip(("images", "labels"), make_two_disks(3), strict=True):
+        (tmp_path / kind / "disks").mkdir(parents=True)
+        for idx, pixels in enumerate(arrays):
+            Image.fromarray(np.uint8(pixels)).save(tmp_path / kind / "disks" / f"{idx}.png")
+    propagated, empty = benchmark_corrections.main([str(tmp_path), "--every=2"])
+    assert empty[0] == 0
+    assert min(*propagated, *empty[1:]) > 0.85
+    assert "for 3 masks" in capsys.readouterr().out
 
 
 def test_benchmark_of_clicks_ignores_void_pixels(tmp_path, capsys):
