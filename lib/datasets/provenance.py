@@ -15,7 +15,9 @@ from typing import Any
 from lib.checkpoints.weights import file_sha256, read_checkpoint
 from lib.datasets.base import FileDataset
 from lib.datasets.davis import read_split
+from lib.files.marks import is_propagated
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, SHIPPED_WEIGHTS
+from lib.runtime.errors import count_text
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +84,18 @@ def warn_of_training_images(checkpoints: Mapping[str, Path | str], dataset: File
         if n_selecting := sum(find_selecting_images(path, dataset)):
             text = "%s: %d of %d images selected %s in its validation"
             logger.info(text, title, n_selecting, len(dataset), name)
+
+
+def warn_of_propagated_masks(dataset: Any, title: str) -> None:
+    """Warn if scores on a dataset would be computed against unedited outputs of the mask propagation."""
+    files = dataset.label_files if isinstance(dataset, FileDataset) else []
+    propagated = [file for own in files for file in own if file.suffix == ".png" and is_propagated(file)]
+    if propagated:
+        text = (
+            "%s: the ground truth has %s, such as %s; propagated masks follow the regions of the model, so "
+            "the scores are optimistic; validate on masks that you have drawn"
+        )
+        logger.warning(text, title, count_text(len(propagated), "unedited propagated mask"), propagated[0])
 
 
 def _image_keys(dataset: FileDataset) -> list[set[str]]:

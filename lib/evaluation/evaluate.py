@@ -24,6 +24,7 @@ from tqdm import tqdm
 
 from lib.datasets.base import check_image, groups_of
 from lib.datasets.loaders import evaluation_loader, usable_workers
+from lib.datasets.provenance import warn_of_propagated_masks
 from lib.evaluation.figures import write_curves, write_sheets
 from lib.evaluation.label_folders import compare_runs
 from lib.evaluation.methods import (
@@ -126,6 +127,8 @@ def run_evaluation(
         for each in sets
     ]
     check_metrics(metrics)
+    for each in sets:
+        warn_of_propagated_masks(each.dataset, each.name)
     is_default = set(metrics) in (set(DEFAULT_METRICS), set(REPORTED_METRICS))
     names = MAIN_METRICS if is_default else metrics
     stored_metrics = tuple(read_record(out_dir).get("metrics", ())) if out_dir and resume else ()

@@ -11,8 +11,13 @@ from pathlib import Path
 
 import numpy as np
 from PIL import ExifTags, Image
+from PIL.PngImagePlugin import PngInfo
 
 SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
+
+# This PNG text holds a checksum, by which the propagated masks that nobody has corrected are recognized.
+# Unlike the other marks, it does not keep a mask from being used as ground truth.
+_PROPAGATED = "Propagated"
 
 _REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
@@ -45,3 +50,21 @@ def read_mark(file: Path) -> str:
             text = str(tiff.pages.first.tags.valueof(ExifTags.Base.Software))
             return text if text.startswith(SOFTWARE) else ""
     return found[0].decode() if found else ""
+
+
+def mark_as_propagated(mask: Image.Image) -> PngInfo:
+    """Return the mark for a propagated mask that Pillow saves as PNG."""
+    info = PngInfo()
+    info.add_text(_PROPAGATED, _checksum(mask))
+    return info
+
+
+def is_propagated(file: Path) -> bool:
+    """Return True for a propagated mask that nobody has edited."""
+    with suppress(OSError, SyntaxError), Image.open(file) as image:  # Pillow raises both for damaged files.
+        return _PROPAGATED in image.info and image.info[_PROPAGATED] == _checksum(image)
+    return False
+
+
+def _checksum(image: Image.Image) -> str:
+    return f"{zlib.crc32(image.tobytes()):08x}"

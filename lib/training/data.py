@@ -12,7 +12,12 @@ from lib.checkpoints.weights import read_checkpoint
 from lib.datasets.base import FileDataset, check_image, fingerprint
 from lib.datasets.folder import FolderDataset
 from lib.datasets.ground_truth import has_objects, survey_objects
-from lib.datasets.provenance import count_seen_files, describe_training_data, inherit_training_data
+from lib.datasets.provenance import (
+    count_seen_files,
+    describe_training_data,
+    inherit_training_data,
+    warn_of_propagated_masks,
+)
 from lib.datasets.splits import separate
 from lib.runtime import ranks
 from lib.runtime.errors import InputError, count_text
@@ -97,6 +102,7 @@ def prepare_data(
     for name, dataset in validation_sets.items():
         split = separate(train_set, dataset, only_warns=not is_separated)
         train_set, separated[name] = split.train_set, _thin_out(split.val_set, max_validation_frames)
+        warn_of_propagated_masks(separated[name], name)
         if name == scored_name:
             is_disjoint = split.is_disjoint and _is_unseen(split.val_set, inherited)
             validation_images = split.val_set.image_names if isinstance(dataset, FileDataset) else []
