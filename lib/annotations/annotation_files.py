@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 DRAWN_SUFFIXES = (".json", ".xml", ".txt")
 
-YOLO = "YOLO file"
+YOLO, _LABELME = "YOLO file", "labelme file"
 SUPERPIXEL = "superpixel"  # Exported superpixels have this category until the user assigns another one.
 # These categories of labelme stand for void pixels and for the background.
 _LABELME_SPECIAL_LABELS = {"__ignore__": VOID, "_background_": 0}
@@ -60,7 +60,8 @@ class DrawnImage:
 
     def describe(self, key: tuple[str, Hashable]) -> Shape:
         """Return the category and the attributes of an object."""
-        return Shape(key[0], (self.fields or {}).get(key[1], {}), (self.numbers or {}).get(key[1]))
+        group = key[1] if self.kind == _LABELME and not isinstance(key[1], tuple) else None
+        return Shape(key[0], (self.fields or {}).get(key[1], {}), (self.numbers or {}).get(key[1]), group)
 
     def read(self, size: Size, image: Path | None) -> StoredLabels:
         """Rasterize the shapes to a label map, (H, W) int32, with objects from 1 and the background 0.
@@ -196,7 +197,7 @@ def _read_json(file: Path, content: Any) -> Iterator[DrawnImage]:
                 objects.append(
                     ((category, number), {**shape, "shape_type": shape.get("shape_type") or "polygon"})
                 )
-            yield DrawnImage(file, "labelme file", image_paths, objects, size)
+            yield DrawnImage(file, _LABELME, image_paths, objects, size)
         case {"images": [*images], "annotations": [*annotations]}:
             yield from _read_coco(file, images, annotations, content.get("categories") or ())
         case {"videos": [*_], "annotations": [*_]}:

@@ -38,6 +38,8 @@ CUT_OUT = "cut-out of an image"  # The web demo writes this into the header of i
 _MIN_TEXTURED = (
     0.4  # In a photograph, more than this fraction of the pixels differ from their right neighbor.
 )
+_MIN_SHADES = 16  # A textured file with fewer values is a mask of thin objects.
+_MIN_ALPHA = 0.05  # relative to the highest alpha of a layer; fainter paint is invisible
 _MIN_LINE_LENGTH = 16  # in line widths; the lines of an edge map are longer, and filled objects are not
 
 # Limits for the detection of anti-aliased boundaries. It only applies to maps with few objects, in which the
@@ -54,6 +56,7 @@ class LabelMapFile:
 
     file: Path
     is_named: bool = False  # True if the user has named it as ground truth
+    is_like_output: bool = False  # True if it is named like a propagated mask, which it may correct
 
     kind = "label map"
 
@@ -227,8 +230,7 @@ def _is_gray_palette(image: Image.Image) -> bool:
 def looks_inverted(labels: np.ndarray) -> bool:
     """Return True if the background of a mask (H, W) is many islands within a single object."""
     labels = np.ma.filled(labels, 0)
-    border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
-    if np.mean(border != 0) <= 0.5 or np.ptp(labels[labels != 0]) > 0:
+    if np.mean(_border_of(labels) != 0) <= 0.5 or np.ptp(labels[labels != 0]) > 0:
         return False
     sizes = np.bincount(label(labels != 0)[labels != 0])
     # Most blocks between roads reach the border of the image.
@@ -238,10 +240,8 @@ def looks_inverted(labels: np.ndarray) -> bool:
 
 def _threshold_lossy_mask(stored: StoredImage, file: Path, *, is_named: bool) -> np.ndarray:
     """Return the bright pixels of a JPEG file or similar. Its compression corrupts any other labels."""
-    brightness = np.ma.filled(stored.pixels, 0)
-    if stored.has_opacity:
-        brightness = brightness[..., :-1] * (brightness[..., -1:] > 0)
-    brightness = brightness.max(axis=2)
+    pixels = np.ma.filled(stored.pixels, 0)
+    brightness = (_read_paint(pixels) if stored.has_opacity else pixels).max(axis=2)
     is_dark = 0 < brightness.max() < 128
     if is_dark or ((brightness > 31) & (brightness < 224)).mean() > 0.1:
         problem = "has a lossy format such as JPEG, which corrupts labels; save label maps as PNG"
@@ -254,7 +254,7 @@ def _threshold_lossy_mask(stored: StoredImage, file: Path, *, is_named: bool) ->
 def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np.ndarray:
     """Convert the gray values or colors (H, W, C) of the file `stored` to labels (H, W)."""
     if stored.has_opacity:
-        colors = colors[..., :-1] * (colors[..., -1:] > 0)
+        colors = _read_paint(colors)
     if (colors == colors[..., :1]).all():
         grays = colors[..., 0]
         if grays.dtype in (np.uint8, np.uint16):
@@ -268,6 +268,30 @@ def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np
         return np.array([known.index(color) for color in present])[labels]
     labels = _without_soft_edges(labels, colors, file)
     return labels + int(present[0] > 0)  # The label 0 is reserved for black.
+
+
+def _read_paint(pixels: np.ndarray) -> np.ndarray:
+    """Return the colors of a layer (H, W, C + 1) where it is painted, and black elsewhere.
+
+    A stroke ends at half of its own highest alpha, so translucent paint counts, but the fringe of a soft
+    brush does not. If all paint is black, it becomes white.
+    """
+    colors, alpha = pixels[..., :-1], pixels[..., -1]
+    is_painted = alpha > _MIN_ALPHA * alpha.max()
+    if (alpha[is_painted] <= alpha.max() / 2).any():
+        strokes, n_strokes = ndimage.label(is_painted)
+        peaks = np.array(ndimage.maximum(alpha, strokes, range(n_strokes + 1)))
+        # Translucent paint that touches opaque paint is recognized by its constant alpha.
+        is_flat = maximum_filter(minimum_filter(alpha, 3) == maximum_filter(alpha, 3), 3)
+        is_painted &= is_flat | (alpha > peaks[strokes] / 2)
+    # Black that surrounds transparent pixels is a background from which the objects were erased.
+    if not colors[is_painted].any() and _border_of(is_painted).mean() < 0.5:
+        colors = np.full_like(colors, 255)
+    return colors * is_painted[..., None]
+
+
+def _border_of(pixels: np.ndarray) -> np.ndarray:
+    return np.concatenate([pixels[0], pixels[-1], pixels[:, 0], pixels[:, -1]])
 
 
 def _without_soft_edges(labels: np.ndarray, colors: np.ndarray, file: Path) -> np.ndarray:
@@ -295,6 +319,17 @@ def _without_soft_edges(labels: np.ndarray, colors: np.ndarray, file: Path) -> n
         return labels
     log_once(logger, "soft edges", "%s has anti-aliased boundaries; their pixels get the nearest label", file)
     return labels[tuple(distance_transform_edt(is_soft, return_distances=False, return_indices=True))]
+
+
+def is_natural_image(file: Path, labels: np.ndarray) -> bool:
+    """Return True if a file that was read as the `labels` (H, W) has the texture of a natural image."""
+    values = np.ma.filled(labels, 0)
+    if file.suffix.lower() in LOSSY_SUFFIXES:  # Clipping removes the ringing around the edges of a mask.
+        values = read_stored(file).pixels.max(axis=2).clip(31, 224) - 31
+    differs = (values[:, 1:] != values[:, :-1])[values[:, 1:] != 0]
+    n_values = len(np.unique(values))
+    is_large = n_values > _MAX_COLORS or (n_values > _MIN_SHADES and differs.sum() > values.size / 10)
+    return bool(is_large and differs.mean() > _MIN_TEXTURED)
 
 
 def is_edge_map(labels: np.ndarray, image_rgb: np.ndarray) -> bool:

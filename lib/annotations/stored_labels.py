@@ -14,6 +14,7 @@ class Shape(NamedTuple):
     name: str = ""  # the category, if the tool has one
     fields: Mapping[str, Any] = {}
     number: Any = None  # of the category, if the tool has one besides the name
+    group: Any = None  # the group_id of labelme, which may identify the object in other frames
 
 
 class StoredLabels(NamedTuple):

@@ -251,7 +251,7 @@ def _find_labeled_images(
     warn_of_skipped_shapes(found)
     found = {image: found[image] for image in images if _has_objects(found.get(image, ()), image)}
     if are_frames:
-        found = _without_placeholders(images, found)
+        found = without_placeholders(images, found)
     if len(found) < len(images):
         files = [*image_like, *annotation_files, *leave_out_channels(other_files, channel_sources, [root])]
         advice = advise_extraction(packed[0]) if packed else ANNOTATE_FRAMES
@@ -280,22 +280,24 @@ def _find_frames_named_like_masks(images: Sequence[Path], files: Sequence[Path])
     }
 
 
-def _without_placeholders(frames: Sequence[Path], found: Labelled) -> Labelled:
+def without_placeholders(
+    frames: Sequence[Path], found: Labelled, shape: tuple[int, int] | None = None
+) -> Labelled:
     """Skip the empty annotations of videos that have an annotation for every frame.
 
     Annotation tools export an empty entry for each frame that was not annotated. Training on these would
-    teach the model to ignore the objects.
+    teach the model to ignore the objects. The frames of a video file need their `shape`, (H, W).
     """
     videos = by_frame(find_videos(frames))
     sparse = {videos[frame] for frame in frames if frame not in found}
     kept = {
         frame: labels
         for frame, labels in found.items()
-        if videos[frame] in sparse or not all(_is_empty(label, frame) for label in labels)
+        if videos[frame] in sparse or not all(_is_empty(label, frame, shape) for label in labels)
     }
     if len(kept) < len(found):
         text = (
-            "skipped %s with an empty annotation, because tools export one for every frame; to train on "
+            "skipped %s with an empty annotation, because tools export one for every frame; to use "
             "empty annotations, leave one frame of their video without any"
         )
         logger.info(text, count_text(len(found) - len(kept), "frame"))
@@ -359,9 +361,10 @@ def _has_objects(labels: Sequence[Label], image: Path) -> bool:
     return not all(isinstance(label, VectorFile) and _is_empty(label, image) for label in labels)
 
 
-def _is_empty(label: Label, image: Path) -> bool:
+def _is_empty(label: Label, image: Path, shape: tuple[int, int] | None = None) -> bool:
     """Return True for an annotation without objects. The background of a label map may have any value."""
-    labels = np.ma.compressed(label.read(read_image_shape(image), image).labels)
+    stored = label.read(shape or read_image_shape(image), image if image.is_file() else None)
+    labels = np.ma.compressed(stored.labels)
     return not (labels != (labels[:1] if isinstance(label, LabelMapFile) else 0)).any()
 
 

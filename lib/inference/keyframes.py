@@ -1,18 +1,19 @@
-"""Read the annotated frames of a video, so that an object has the same label in all of them."""
+"""Read the annotated frames of a video, and convert propagated masks to the format of the annotations."""
 
 import logging
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
+from textwrap import shorten
 from typing import NamedTuple
 
 import numpy as np
-from PIL import Image, ImageColor, UnidentifiedImageError
+from PIL import Image
 
-from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, read_colors, voc_colors
+from lib.annotations.annotation_files import lay_on_top
+from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_natural_image, voc_colors
 from lib.annotations.meaning import Decision, Label
-from lib.annotations.stored_labels import Key
+from lib.inference.identities import MAX_LINE, WHITE, Annotation, Objects, identify_objects, to_rgb
 from lib.outputs.writing import MAX_PNG_LABEL
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
@@ -20,6 +21,7 @@ from lib.runtime.errors import InputError
 logger = logging.getLogger(__name__)
 
 _N_PALETTE_COLORS = 256
+_N_LOGGED_FRAMES = 20
 
 
 class Keyframes(NamedTuple):
@@ -46,90 +48,105 @@ def read_keyframes(
     frames: Sequence[Path],
     shape: tuple[int, int],
     ignore_label: int | None,
+    *,
+    partial: bool = False,
 ) -> Keyframes:
     """Read the ground truth of some `frames` of the size (H, W). Those of a video file are only names.
 
-    One label map per frame keeps its values or its colors. Shapes, and masks of single objects, are numbered.
+    `identify_objects` gives each object its label. With `partial`, a mask need not show all objects.
     """
-    decision, files = Decision(ignore_label), [label for parts in labels.values() for label in parts]
-    stored = {
-        idx: [decision.read(label, shape, frames[idx] if frames[idx].is_file() else None) for label in parts]
-        for idx, parts in labels.items()
+    decision = Decision(ignore_label)
+    by_frame = {
+        idx: [_read_annotation(decision, label, idx, frames[idx], shape) for label in labels[idx]]
+        for idx in sorted(labels)
     }
+    for *others, last in by_frame.values():
+        if others and _is_correction(last, others):
+            logger.info("%s replaces %s", last.label.file, others[0].label.file)
+            for other in others:
+                other.is_replaced = True
     fill = ignore_label if ignore_label and 0 < ignore_label <= MAX_PNG_LABEL else 0
-    folders = {_without_frame(parts[0].file, frames[idx]).parent.name for idx, parts in labels.items()}
-    has_parts = len(files) > len(labels) or sum(map(str.isdecimal, folders)) > 1  # SAM 2 writes 001/, 002/.
-    if not has_parts and all(isinstance(label, LabelMapFile) for label in files):
-        maps = {idx: parts[0].labels for idx, parts in stored.items()}
-        return _keep_format(maps, [label.file for label in files], fill)
-
-    numbers: dict[str, int] = {}
-    masks = {idx: np.zeros(shape, np.int32) for idx in labels}
-    for idx, mask in masks.items():
-        objects = []
-        for label, part in zip(labels[idx], stored[idx], strict=True):
-            mask[np.ma.getmaskarray(part.labels)] = VOID
-            values = np.ma.filled(part.labels, 0)
-            for value in np.unique(values[values != 0]).tolist():
-                if isinstance(label, LabelMapFile):
-                    name = f"value {value} in {_without_frame(label.file, frames[idx])}"
-                else:  # The order of the shapes says nothing about their identity in another frame.
-                    name = str(decision.class_of(label.file, part.shapes[value]))
-                    name += f" (shape {value})" if len(labels) == 1 else ""
-                objects.append((np.flatnonzero(values == value), numbers.setdefault(name, len(numbers) + 1)))
-        for pixels, number in sorted(objects, key=lambda each: -len(each[0])):  # Small objects lie on top.
-            mask.flat[pixels] = number
-    logger.info("labels: %s", ", ".join(f"{number} is {name}" for name, number in numbers.items()))
-    has_palette = max(len(numbers), fill) < _N_PALETTE_COLORS
-    return Keyframes(masks, "P" if has_palette else "I;16", fill)
+    annotations = [each for own in by_frame.values() for each in own]
+    objects = identify_objects(annotations, reserved=fill, partial=partial)
+    masks = {idx: _draw_mask(own, objects) for idx, own in by_frame.items()}
+    _log_objects(masks, frames, objects)
+    return _choose_format(masks, objects, fill)
 
 
-def _keep_format(maps: Mapping[int, np.ndarray], files: Sequence[Path], fill: int) -> Keyframes:
-    """Return label maps with a format that holds all their values, and the label `fill`."""
-    masks, modes, palette = {}, set(), None
-    for (idx, labels), file in zip(maps.items(), files, strict=True):
-        values = np.unique(np.ma.compressed(labels))
-        if values.size and not 0 <= values[0] <= values[-1] <= MAX_PNG_LABEL:
-            found = f"{file} has labels from {values[0]} to {values[-1]}"
-            raise InputError(
-                f"{found}, but a PNG file holds 0 to {MAX_PNG_LABEL}; renumber them, or give `ignore_label`"
-            )
-        masks[idx] = np.ma.filled(labels.astype(np.int32), VOID)
-        if file.suffix.lower() in LOSSY_SUFFIXES:  # The reader gives its white pixels the label 1.
-            masks[idx][masks[idx] == 1] = 255
-        with suppress(UnidentifiedImageError), Image.open(file) as image:
-            modes.add(image.mode)
-            own = np.array(image.getpalette() or [], np.uint8).reshape(-1, 3)
-            # If the indices are not the labels, the reader has taken the gray values of the palette.
-            if image.mode == "P" and np.isin(values, np.asarray(image)).all():
-                palette = np.vstack([own, voc_colors()[len(own) :]]) if palette is None else palette
-                palette[values[values < len(own)]] = own[values[values < len(own)]]
-    legends = [read_colors(file) for file in files]
-    if any(not has_values and str in map(type, colors.values()) for colors, has_values in legends):
-        return _number_colors(masks, [colors for colors, _ in legends], fill)
+def _read_annotation(
+    decision: Decision, label: Label, idx: int, frame: Path, shape: tuple[int, int]
+) -> Annotation:
+    """Read a file of the frame `idx`; raise an InputError unless it is a mask that a PNG file can hold."""
+    stored = decision.read(label, shape, frame if frame.is_file() else None)
+    if isinstance(label, LabelMapFile) and is_natural_image(label.file, stored.labels):
+        raise InputError(f"{label.file} seems to be an image, and not a mask; paint each object in one color")
+    if label.file.suffix.lower() in LOSSY_SUFFIXES:  # The reader gives its white pixels the label 1.
+        stored = stored._replace(labels=WHITE * stored.labels)
+    values = np.ma.compressed(stored.labels)
+    if values.size and not 0 <= values.min() <= values.max() <= MAX_PNG_LABEL:
+        found = f"{label.file} has labels from {values.min()} to {values.max()}"
+        advice = "renumber them, or give `ignore_label`"
+        raise InputError(f"{found}, but a PNG file holds 0 to {MAX_PNG_LABEL}; {advice}")
+    return Annotation(idx, label, stored, _without_frame(label.file, frame))
+
+
+def _is_correction(mask: Annotation, others: Sequence[Annotation]) -> bool:
+    """Return True if a mask is a corrected output of an annotated frame, and not one more of its objects."""
+    if not mask.is_like_output:
+        return False
+    if all(mask.label.file.parent in other.label.file.parents for other in others):
+        return True
+    own, *rest = (np.ma.filled(each.stored.labels, 0) != 0 for each in (mask, *others))
+    annotated = np.any(rest, axis=0)
+    return bool(2 * np.sum(own & annotated) > np.sum(own | annotated))
+
+
+def _draw_mask(annotations: Sequence[Annotation], objects: Objects) -> np.ndarray:
+    """Combine the files of a frame in one mask (H, W), in which small objects lie on top."""
+    mask = np.zeros(annotations[0].stored.labels.shape, np.int32)
+    areas = np.full(mask.shape, mask.size + 1)
+    for each in annotations:
+        if each.is_replaced:
+            continue
+        values, idx, counts = np.unique(
+            np.ma.filled(each.stored.labels.astype(int), VOID), return_inverse=True, return_counts=True
+        )
+        labels = np.array([objects.labels[each].get(value, min(value, 0)) for value in values.tolist()])
+        idx = idx.reshape(mask.shape)
+        mask[(labels[idx] == VOID) & (mask == 0)] = VOID
+        inside = np.nonzero(labels[idx] > 0)
+        lay_on_top(mask, areas, inside, labels[idx[inside]], counts[idx[inside]])
+    return mask
+
+
+def _log_objects(masks: Mapping[int, np.ndarray], frames: Sequence[Path], objects: Objects) -> None:
+    for idx in list(masks)[:_N_LOGGED_FRAMES]:
+        labels = [label for label in np.unique(masks[idx]).tolist() if label > 0]
+        names = objects.colors | objects.names if objects.mode == "RGB" else objects.names
+        texts = [f"{label} ({names[label]})" if label in names else str(label) for label in labels]
+        logger.info(
+            "objects in frame %s: %s", frames[idx].stem, shorten(", ".join(texts), MAX_LINE) or "none"
+        )
+    if len(masks) > _N_LOGGED_FRAMES:
+        names_of_others = ", ".join(frames[idx].stem for idx in list(masks)[_N_LOGGED_FRAMES:])
+        logger.info("further annotated frames: %s", shorten(names_of_others, MAX_LINE))
+
+
+def _choose_format(masks: dict[int, np.ndarray], objects: Objects, fill: int) -> Keyframes:
+    """Return masks with a format that holds all labels and `fill`, and shows each object in its color."""
+    colors = {label: to_rgb(color) for label, color in objects.colors.items()}
+    if objects.mode == "RGB":
+        table = [colors.get(label, (0, 0, 0)) for label in range(max(colors) + 1)]
+        return Keyframes(masks, "RGB", len(table), np.array([*table, to_rgb(fill)]).astype(np.uint8))
     highest = max(fill, *(mask.max() for mask in masks.values()))
-    if highest >= _N_PALETTE_COLORS or "I;16" in modes:
+    if highest >= _N_PALETTE_COLORS:
         return Keyframes(masks, "I;16", fill)
-    if palette is not None:
-        return Keyframes(masks, "P", fill, palette)
-    return Keyframes(masks, "1" if modes == {"1"} and highest <= 1 else "L", fill)
-
-
-def _number_colors(
-    masks: Mapping[int, np.ndarray], legends: Sequence[Mapping[int, Key]], fill: int
-) -> Keyframes:
-    """Give each color one label in all masks. The reader numbers the colors of each file on their own."""
-    numbers: dict[Key, int] = {0: 0}
-    renumbered = {}
-    for (idx, mask), colors in zip(masks.items(), legends, strict=True):
-        values = np.unique(mask).tolist()
-        new = [
-            VOID if each == VOID else numbers.setdefault(colors.get(each, each), len(numbers))
-            for each in values
-        ]
-        renumbered[idx] = np.array(new, np.int32)[np.searchsorted(values, mask)]
-    table = [ImageColor.getrgb(key) if isinstance(key, str) else 3 * (key,) for key in [*numbers, fill]]
-    return Keyframes(renumbered, "RGB", len(numbers), np.array(table).astype(np.uint8))
+    if objects.mode == "1" and highest <= 1:
+        return Keyframes(masks, "1", fill)
+    if objects.mode != "P" and all(label == color for label, color in objects.colors.items()):
+        return Keyframes(masks, "L", fill)
+    table = [colors.get(label, tuple(color)) for label, color in enumerate(objects.palette)]
+    return Keyframes(masks, "P", fill, np.array(table, np.uint8))
 
 
 def reject_missing_frames(labels: Mapping[int, Sequence[Label]], frames: Sequence[Path]) -> None:

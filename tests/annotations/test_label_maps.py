@@ -97,3 +97,27 @@ def test_formats_that_lose_details_keep_black_and_white(tmp_path, name):
         Image.fromarray(step * LABELS.astype(np.uint8)).convert("RGB").save(tmp_path / name)
         with pytest.raises(InputError, match="corrupts labels"):
             read_label_map(tmp_path / name)
+
+
+@pytest.mark.parametrize("color", [(255, 255, 255), (0, 0, 0), (200, 30, 30)])
+@pytest.mark.parametrize("peak", [255, 100])
+def test_a_soft_brush_on_a_transparent_layer_ends_at_half_its_alpha(tmp_path, color, peak):
+    radius = np.hypot(*(np.indices(LABELS.shape) - np.reshape([20, 30], (2, 1, 1))))
+    alpha = peak * np.clip(0.5 + (10.5 - radius) / 10, 0.01, 1)
+    Image.fromarray(np.dstack([np.full((40, 62, 3), color), alpha]).astype(np.uint8)).save(tmp_path / "a.png")
+    assert np.mean((read_label_map(tmp_path / "a.png") > 0) == (radius < 10.5)) > 0.995
+
+
+@pytest.mark.parametrize("first_row", [30, 33], ids=["touching", "apart"])
+def test_a_translucent_object_counts_next_to_an_opaque_one(tmp_path, first_row):
+    labels = LABELS.copy()
+    labels[first_row:, :20] = 2
+    Image.fromarray(np.uint8([[0, 0, 0, 0], [128, 0, 0, 255], [0, 128, 0, 60]])[labels]).save(
+        tmp_path / "a.png"
+    )
+    np.testing.assert_array_equal(read_label_map(tmp_path / "a.png"), labels)
+
+
+def test_a_mask_whose_object_was_erased_to_transparency_is_empty(tmp_path):
+    Image.fromarray(np.dstack([0 * MASK, 255 - MASK])).save(tmp_path / "a.png")
+    assert not read_label_map(tmp_path / "a.png").any()

@@ -4,14 +4,18 @@ import re
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
+from PIL import Image
 
 import eval_base_model
 import lib
 import train_base_model
 from lib.datasets import provenance
+from lib.inference.mask_files import write_mask
 from lib.runtime.defaults import SHIPPED_WEIGHTS
-from scenes import make_scenes, write_scenes
+from lib.training.data import prepare_data
+from scenes import make_clip, make_scenes, write_scenes
 
 
 @pytest.fixture
@@ -103,3 +107,19 @@ def test_a_run_inherits_the_training_data_of_its_sources(
     best, last = (tmp_path / "log" / f"{name}_model.pth" for name in ("best", "last"))
     assert (count_seen(best, inherited), count_seen(last, inherited)) == (2, 2)
     assert (count_seen(best, own), count_seen(last, own)) == (n_seen, 4)
+
+
+def test_scores_on_unedited_propagated_masks_cause_a_warning(tmp_path, caplog):
+    for split, start in (("train", 24), ("val", 60)):
+        (tmp_path / split).mkdir()
+        for name, frame, mask in zip(("cat", "dog"), *make_clip(2, start=start), strict=True):
+            Image.fromarray(frame).save(tmp_path / split / f"{name}.jpg")
+            write_mask(Image.fromarray(mask), tmp_path / split / f"{name}.png")
+    Image.fromarray(np.roll(mask, 1)).save(tmp_path / "val/dog.png")
+    prepare_data(lib.FolderDataset(tmp_path / "train"), {"val": lib.FolderDataset(tmp_path / "val")})
+    assert re.findall(r"(\w+): the ground truth has (\d+) unedited propagated", caplog.text) == [("val", "1")]
+    caplog.clear()
+    eval_base_model.main(
+        [f"--data_root={tmp_path}", "--nspix=10", "--nworkers=0", "--base_model_weights=none"]
+    )
+    assert "1 unedited propagated mask" in caplog.text

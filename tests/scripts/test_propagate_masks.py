@@ -109,6 +109,48 @@ def test_a_second_run_replaces_only_unedited_masks(capsys):
     np.testing.assert_array_equal(Image.open("out/masks/1.png"), ~MASKS[1])
 
 
+def test_a_mask_that_is_edited_during_a_run_is_kept(monkeypatch, caplog):
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+
+    def edit_the_last_mask(image_rgb, _):
+        Image.fromarray(~MASKS[2]).save("out/masks/2.png")
+        return image_rgb
+
+    monkeypatch.setattr("lib.inference.mask_files.draw_masks", edit_the_last_mask)
+    np.testing.assert_array_equal(run()[2], ~MASKS[2])
+    assert "2.png was edited during this run" in caplog.text
+
+
+def test_an_interrupted_run_leaves_nothing_of_the_run_before(monkeypatch):
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+    run()
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("lib.inference.mask_files.draw_masks", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        run()
+    assert [file.name for file in Path("out").rglob("*.*")] == ["0.png"]
+
+
+@pytest.mark.parametrize("video", ["clip", "clip.mp4"])
+def test_blank_masks_are_skipped_if_every_frame_has_a_mask(video):
+    write_video(av, Path("clip.mp4"), FRAMES)
+    argv = [video, *ARGV[1:]]
+    for idx in (0, 2):
+        Image.fromarray(MASKS[idx] * (idx == 0)).save(f"masks/{idx}.png")
+    assert not run(argv)[2].any()
+    Image.fromarray(0 * np.uint8(MASKS[1])).save("masks/1.png")
+    assert np.mean(run(argv) == MASKS) > 0.99
+
+
+def test_labels_that_would_look_black_get_a_palette():
+    Image.fromarray(np.uint8(2 * MASKS[0])).save("masks/0.png")
+    assert np.mean(run() == 2 * MASKS) > 0.99
+    assert Image.open("out/masks/2.png").convert("RGB").getpixel((30, 32)) == (0, 128, 0)
+
+
 @pytest.mark.parametrize(
     ("name", "mask", "options", "message"),
     [
@@ -116,6 +158,7 @@ def test_a_second_run_replaces_only_unedited_masks(capsys):
         ("first.png", MASKS[0], ["--labels=masks/first.png"], "from 0.png to 2.png"),
         ("7.png", MASKS[0], ["--labels=masks"], "7.png"),
         ("1.png", MASKS[0], ["--labels=masks", "--out_dir=."], "an annotation"),
+        ("1.png", FRAMES[1], ["--labels=masks"], "not a mask"),
     ],
 )
 def test_errors_come_before_any_network_runs(name, mask, options, message, capsys, monkeypatch):

@@ -1,0 +1,262 @@
+"""Decide which objects in the annotated frames of a video are the same, and how they look in the output.
+
+A label map of a whole frame identifies its objects by their values, or by their colors if an editor has
+changed the values. Shapes, and masks of single objects, are identified by a name. They are numbered in the
+order of the frames, so an object that is added in a later frame changes no other label.
+"""
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, count
+from pathlib import Path
+from textwrap import shorten
+
+import numpy as np
+from PIL import Image, ImageColor, UnidentifiedImageError
+
+from lib.annotations.class_fields import find_class_fields
+from lib.annotations.label_maps import LabelMapFile, color_key, find_medians, read_colors, voc_colors
+from lib.annotations.meaning import Decision, Label
+from lib.annotations.stored_labels import Key, StoredLabels
+from lib.pairing.kinds import words_of
+
+logger = logging.getLogger(__name__)
+
+WHITE = 255
+MAX_LINE = 200  # characters of a list in the log
+
+_MIN_VISIBLE = 64  # A color whose channels are all lower looks black.
+_LUMA = (0.299, 0.587, 0.114)  # Pillow and OpenCV convert colors to gray with these weights.
+_MAX_GAP = 32  # Gray values that are at most this far above the known labels continue their numbering.
+
+
+class Annotation:
+    """The labels of a frame in one file. `series` is its path, with a star for the number of the frame."""
+
+    def __init__(self, frame_idx: int, label: Label, stored: StoredLabels, series: Path) -> None:
+        self.frame_idx, self.label, self.stored, self.series = frame_idx, label, stored, series
+        self.is_replaced = False  # True if a corrected mask of the same frame is used instead
+        self.is_like_output = isinstance(label, LabelMapFile) and label.is_like_output
+        # The objects of a CVAT export have a class map, and are numbered again in each frame.
+        self.is_map = isinstance(label, LabelMapFile) and stored.class_map is None
+        self.objects: list[int] = np.setdiff1d(np.ma.compressed(stored.labels), [0]).tolist()
+        self.mode, self.palette = "", np.zeros((0, 3), np.uint8)
+        self.colors: dict[int, Key] = {}  # of each value; empty unless the file has colors or a palette
+        self.has_values = True  # False if the reader has numbered the colors
+        if isinstance(label, LabelMapFile):
+            self._read_format(label.file)
+        # A white mask or a cut-out has no value that could tell it from another object.
+        is_opaque = self.objects == [1] and self.mode in ("1", "LA", "RGBA")
+        self.is_binary = not self.colors and (is_opaque or self.objects in ([WHITE], [2**16 - 1]))
+
+    def _read_format(self, file: Path) -> None:
+        colors, has_values = read_colors(file)
+        if str in map(type, colors.values()):
+            self.colors, self.has_values = colors, has_values
+        with suppress(UnidentifiedImageError), Image.open(file) as image:
+            self.mode, self.palette = image.mode, np.array(image.getpalette() or [], np.uint8).reshape(-1, 3)
+            indices = np.unique(np.asarray(image)).tolist() if image.mode == "P" and has_values else []
+            # If the indices are not the labels, the reader has taken the gray values of the palette.
+            if indices and set(self.objects) <= set(indices) and indices[-1] < len(self.palette):
+                self.colors = {idx: color_key(self.palette[idx].tolist()) for idx in indices}
+
+
+class Objects:
+    """The objects of a video. No object gets the label `reserved`, unless a file stores that value."""
+
+    def __init__(self, reserved: int) -> None:
+        self.labels: dict[Annotation, dict[int, int]] = {}  # of each value in each file
+        self.names: dict[int, str] = {}
+        self.colors: dict[int, Key] = {}  # of each label in the output
+        self.palette = voc_colors()  # for the other labels
+        self.mode = ""  # "1", "L", "P" or "RGB": how the first annotation stores its labels
+        self._reserved = reserved
+        self._by_name: dict[str, int] = {}
+        self._by_color: dict[Key, int] = {}
+
+    def add_named(self, annotation: Annotation, names: Mapping[int, str], merged: Collection[str]) -> None:
+        """Add objects by their names. Equal names in one file are separate objects, unless `merged`."""
+        self.mode = self.mode or "P"
+        self._add(0, 0)
+        labels, counts = self.labels.setdefault(annotation, {}), Counter[str]()
+        for value, name in names.items():
+            counts[name] += 1
+            # A merged object still takes a number, so that a second annotation shifts no other label.
+            own = name if counts[name] == 1 else f"{name}, shape {counts[name]}"
+            if own not in self._by_name:
+                label = self._by_name[own] = labels.get(value) or self._find_free_label()
+                self.names[label] = own
+                self._add(label, _default_color(label))
+            labels[value] = self._by_name[name if name in merged else own]
+
+    def add_map(self, annotation: Annotation) -> None:
+        """Add the objects of a label map of a whole frame, which may be a corrected output."""
+        colors = annotation.colors or _show_grays(annotation)
+        known = {} if annotation.colors else self._match_grays(annotation)
+        if len(set(annotation.colors.values())) == len(colors):  # A palette may repeat a color.
+            known = {value: self._by_color[each] for value, each in colors.items() if each in self._by_color}
+        keeps_values = annotation.has_values and all(value == label for value, label in known.items())
+        if keeps_values and annotation.colors and self.mode in ("", "L"):
+            self.mode, self.palette[: len(annotation.palette)] = "P", annotation.palette
+            self.colors = {label: color for label, color in self.colors.items() if label not in colors}
+        self.mode = self.mode or ("RGB" if annotation.colors else "1" if annotation.mode == "1" else "L")
+        labels = self.labels[annotation] = {}
+        for value, color in colors.items():
+            if keeps_values or value in known:
+                labels[value] = known.get(value, value)
+            else:
+                labels[value] = self._find_free_label(color) if color else 0
+            if keeps_values and value and max(to_rgb(color)) < _MIN_VISIBLE:
+                self._add(value, _default_color(value))
+            self._add(labels[value], color)
+        if annotation.is_binary:
+            self._by_color.setdefault(WHITE, labels[annotation.objects[0]])
+
+    def _match_grays(self, annotation: Annotation) -> dict[int, int]:
+        """Return the labels of values that are not labels, because an editor has saved an output as gray."""
+        values = annotation.objects
+        if annotation.is_binary and WHITE in self._by_color:
+            return {values[0]: self._by_color[WHITE]}
+        is_continued = self.mode == "L" and max(values, default=0) <= max(self.colors) + _MAX_GAP
+        if is_continued or not self.colors.keys().isdisjoint(values):
+            return {}
+        grays = {label: np.dot(to_rgb(color), _LUMA) for label, color in self.colors.items() if label}
+        return {value: label for value in values for label, gray in grays.items() if abs(gray - value) < 1}
+
+    def _add(self, label: int, color: Key) -> None:
+        self.colors.setdefault(label, color)
+        self._by_color.setdefault(color, label)
+
+    def _find_free_label(self, color: Key = 0) -> int:
+        """Return the unused entry of the palette that has a color, or else the lowest unused label."""
+        entries = np.flatnonzero((self.palette == to_rgb(color)).all(axis=1)).tolist() if color else []
+        taken = {0, self._reserved, *self.colors}
+        return next(label for label in chain(entries, count(1)) if label not in taken)
+
+
+def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partial: bool) -> Objects:
+    """Give each object one label in all `annotations`, which are sorted by frame.
+
+    The labels follow from the original annotations alone, as in the first run, so that those of a corrected
+    output still fit. A warning names the objects that cannot be told apart.
+    """
+    parts = _find_parts(annotations, partial=partial)
+    named = [each for each in annotations if not each.is_map or each.series in parts]
+    maps = sorted((each for each in annotations if each not in named), key=_rank_as_original)
+    first = [each for each in named if each.frame_idx == named[0].frame_idx]
+    originals = [each for each in maps if first and each.frame_idx < first[0].frame_idx]
+    if not partial or first != named:  # Otherwise, the only frame with names adds objects to these maps.
+        originals = [each for each in originals if not each.is_like_output]
+    elif originals and originals[0].is_like_output:
+        text = "%s adds new objects to %s; if that mask is a corrected output, omit `partial_masks`"
+        logger.warning(text, first[0].label.file, originals[0].label.file)
+    if not originals and len(first) == 1 and isinstance(first[0].label, LabelMapFile):
+        originals = first  # It keeps its values, as it did before other objects were added.
+
+    names = _name_objects(named)
+    n_files = Counter(name for own in names.values() for name in set(own.values()))
+    repeated = {name for own in names.values() for name, n in Counter(own.values()).items() if n > 1}
+    merged = {name for name in repeated if n_files[name] > 1}
+    objects = Objects(reserved)
+    for annotation in originals:
+        objects.add_map(annotation)
+    for annotation in named:
+        objects.add_named(annotation, names[annotation], merged)
+    for annotation in maps:
+        if annotation not in originals:
+            objects.add_map(annotation)
+
+    if merged:
+        text = "objects with one name or class cannot be told apart between frames, and share a label: %s; %s"
+        advice = "give each its own name, or a group_id in labelme"
+        logger.warning(text, shorten(", ".join(sorted(merged)), MAX_LINE), advice)
+    _warn_of_equal_values(maps, objects)
+    return objects
+
+
+def to_rgb(color: Key) -> tuple[int, ...]:
+    """Invert `color_key`."""
+    return ImageColor.getrgb(color) if isinstance(color, str) else 3 * (color,)
+
+
+def _default_color(label: int) -> Key:
+    """Return the color of PASCAL VOC for a label, except for 255, where that color would mean void."""
+    return WHITE if label == WHITE else color_key(voc_colors()[label % 256].tolist())
+
+
+def _show_grays(annotation: Annotation) -> dict[int, Key]:
+    """Return a visible color for each value of a label map without colors."""
+    if annotation.mode == "1":
+        return {0: 0} | dict.fromkeys(annotation.objects, WHITE)
+    is_visible = min(annotation.objects, default=0) >= _MIN_VISIBLE
+    return {value: value if is_visible else _default_color(value) for value in [0, *annotation.objects]}
+
+
+def _rank_as_original(annotation: Annotation) -> tuple[bool, ...]:
+    """Return the signs that a label map is an output that an editor has converted, the strongest first."""
+    has_numbers = not annotation.colors and max(annotation.objects, default=0) < _MAX_GAP
+    is_gray = str not in map(type, annotation.colors.values())
+    return (
+        annotation.is_like_output,
+        not has_numbers or annotation.mode == "1",
+        is_gray,
+        is_gray and annotation.mode == "P",
+        not annotation.has_values,
+    )
+
+
+def _find_parts(annotations: Sequence[Annotation], *, partial: bool) -> set[Path]:
+    """Return the series of label maps that show only some objects, and are identified by their paths."""
+    n_files = Counter((each.frame_idx, each.is_replaced) for each in annotations)
+    parts = {each.series for each in annotations if n_files[each.frame_idx, each.is_replaced] > 1}
+    numbered = {each.series for each in annotations if each.series.parent.name.isdecimal()}
+    if len({series.parent.name for series in numbered}) > 1:  # SAM 2 writes 001/, 002/ and so on.
+        parts |= numbered
+    if partial:
+        parts |= {each.series for each in _find_subjects(annotations) if each.is_binary}
+    return parts
+
+
+def _find_subjects(annotations: Sequence[Annotation]) -> dict[Annotation, frozenset[str]]:
+    """Return the words that only some paths have, such as "cat" in cat/00000.png, for the files with any."""
+    words = {each: frozenset(words_of(str(each.series.with_suffix("")))) for each in annotations}
+    common = {"cutout"}.union(frozenset.intersection(*words.values()) if words else ())
+    return {each: own - common for each, own in words.items() if own - common and not each.is_like_output}
+
+
+def _name_objects(annotations: Sequence[Annotation]) -> dict[Annotation, dict[int, str]]:
+    """Return the name of each value in each file. The order of shapes says nothing about their identity."""
+    shapes = defaultdict(list)
+    for each in annotations:
+        shapes[each.label.file] += each.stored.shapes.values()
+    decision = Decision(class_fields={file: fields[0] for file, fields in find_class_fields(shapes).items()})
+    names: dict[Annotation, dict[int, str]] = {}
+    for each in annotations:
+        own = names[each] = {}
+        if each.is_map:
+            for value in each.objects:
+                own[value] = f"{value if each.has_values else each.colors[value]} in {each.series}"
+        elif isinstance(each.label, LabelMapFile) and each.stored.class_map is not None:
+            classes = find_medians(np.ma.getdata(each.stored.class_map.labels)[..., None], each.stored.labels)
+            colors, has_values = read_colors(each.label.class_file)
+            for value in each.objects:
+                own[value] = f"class {classes[value][0] if has_values else colors[classes[value][0]]}"
+        else:
+            for value in each.objects:
+                shape = each.stored.shapes[value]
+                group = "" if shape.group is None else f", group {shape.group}"
+                own[value] = f"{decision.class_of(each.label.file, shape)}{group}"
+    return names
+
+
+def _warn_of_equal_values(maps: Sequence[Annotation], objects: Objects) -> None:
+    """Warn if masks such as cat/00000.png and dog/00004.png each show one object, with the same label."""
+    seen: dict[int, tuple[frozenset[str], Path]] = {}
+    for each, subject in _find_subjects([each for each in maps if len(each.objects) == 1]).items():
+        other, file = seen.setdefault(objects.labels[each][each.objects[0]], (subject, each.label.file))
+        if other != subject:
+            text = "the objects in %s and %s have the same value, so they share a label; %s"
+            logger.warning(text, file, each.label.file, "if they differ, give each its own value or color")
+            return
