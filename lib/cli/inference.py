@@ -159,6 +159,12 @@ class _Inputs:
         type=positive_int,
         metavar="N",
     )
+    single_shot = option(
+        "with --supervoxels, declare that the video has no shot change, so that fast motion is not taken "
+        "for one",
+        needs="supervoxels",
+        **FLAG,
+    )
     every = option(
         "read only every Nth frame of a video, starting with the first",
         needs="video",

@@ -52,6 +52,7 @@ class VideoOptions(RunOptions):
     every: int = 1  # step between the frames that are read
     temporal: bool = False  # True for temporally consistent superpixels
     supervoxels: int | None = None  # number of labels in the whole video, instead of `nspix`
+    single_shot: bool = False  # True if supervoxels may cross what looks like a shot change
     save_lifetimes: Path | None = None
 
 

@@ -26,29 +26,29 @@ def move_objects(image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Gen
 
     If no segment has a suitable size, only the background moves.
     """
-    chosen = _choose_segments(segments, rng)
+    chosen = choose_segments(segments, rng)
     if len(chosen) == 0:
         return move_background(image_rgb, rng)
     shape, middle = segments.shape, np.divide(segments.shape[::-1], 2)
     speed = math.exp(rng.uniform(math.log(_MIN_SPEED), math.log(_MAX_SPEED)))
-    camera = speed * rng.uniform(0, 1.2) * _draw_motion(shape, middle, 0, rng)
-    camera += speed * rng.uniform(0, 0.12) * _draw_motion(shape, middle, 0.7, rng)  # mild parallax
+    camera = speed * rng.uniform(0, 1.2) * draw_motion(shape, middle, 0, rng)
+    camera += speed * rng.uniform(0, 0.12) * draw_motion(shape, middle, 0.7, rng)  # mild parallax
 
     labels, layers = np.zeros(shape, np.int32), []
     for label, segment in enumerate(chosen, 1):
         mask = segments == segment
         labels[mask] = label
         center = np.argwhere(mask).mean(axis=0)[::-1]
-        motion = speed * rng.uniform(0.5, 1.3) * _draw_motion(shape, center, rng.uniform(0, 0.6), rng)
+        motion = speed * rng.uniform(0.5, 1.3) * draw_motion(shape, center, rng.uniform(0, 0.6), rng)
         layers.append((mask.astype(np.float32), motion + camera if rng.random() < 0.5 else motion))
 
     background, neighbors = _inpaint(image_rgb, labels > 0), []
     for direction in (-1, 1):
-        frame = _warp(background, direction * camera)
+        frame = warp(background, direction * camera)
         for mask, motion in layers:
-            alpha = _warp(mask, direction * motion)
-            frame = cv2.blendLinear(_warp(image_rgb, direction * motion), frame, alpha, 1 - alpha)
-        neighbors.append(_add_noise(frame, 2, rng))
+            alpha = warp(mask, direction * motion)
+            frame = cv2.blendLinear(warp(image_rgb, direction * motion), frame, alpha, 1 - alpha)
+        neighbors.append(add_noise(frame, 2, rng))
     return _with_flow([neighbors[0], image_rgb, neighbors[1]], labels)
 
 
@@ -70,19 +70,19 @@ def move_background(image_rgb: np.ndarray, rng: np.random.Generator) -> Segmente
     """Return a scene without objects, whose flow comes from sensor noise, waves or parallax."""
     shape, kind = image_rgb.shape[:2], rng.choice(["noise", "waves", "drive"])
     middle = np.divide(shape[::-1], 2)
-    motion = rng.choice([0, 2]) * _draw_motion(shape, middle, 0, rng)
+    motion = rng.choice([0, 2]) * draw_motion(shape, middle, 0, rng)
     if kind == "waves":
-        motion += rng.uniform(0.5, 3) * _draw_motion(shape, middle, 1, rng)
+        motion += rng.uniform(0.5, 3) * draw_motion(shape, middle, 1, rng)
     elif kind == "drive":  # The camera passes over a ground plane and between two walls.
         offsets = _positions(shape) - rng.uniform(0.3, 0.7, size=2) * shape[::-1]
         closeness = np.maximum(offsets[..., 1], np.abs(offsets[..., 0]) * rng.uniform(0.2, 0.8)) / shape[0]
         motion += rng.uniform(0.03, 0.3) * closeness[..., None] * offsets
     deviation = rng.uniform(1, 8)
-    frames = [_add_noise(_warp(image_rgb, direction * motion), deviation, rng) for direction in (-1, 0, 1)]
+    frames = [add_noise(warp(image_rgb, direction * motion), deviation, rng) for direction in (-1, 0, 1)]
     return _with_flow(frames, np.zeros(shape, np.int32))
 
 
-def _choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+def choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Draw up to three labels. Segments along the image border are rarely objects, and less likely."""
     labels, sizes = np.unique(segments[segments >= 0], return_counts=True)
     fits = (sizes > _MIN_AREA * segments.size) & (sizes < _MAX_AREA * segments.size)
@@ -95,7 +95,7 @@ def _choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarr
     return rng.choice(labels, n_chosen, replace=False, p=odds / odds.sum())
 
 
-def _draw_motion(
+def draw_motion(
     shape: tuple[int, ...], center: np.ndarray, deformation: float, rng: np.random.Generator
 ) -> np.ndarray:
     """Return an affine displacement (H, W, 2) of about one pixel, plus a smooth `deformation`."""
@@ -112,9 +112,10 @@ def _positions(shape: tuple[int, ...]) -> np.ndarray:
     return np.dstack([x, y])
 
 
-def _warp(values: np.ndarray, motion: np.ndarray) -> np.ndarray:
+def warp(values: np.ndarray, motion: np.ndarray, order: int = cv2.INTER_LINEAR) -> np.ndarray:
+    """Move the pixels of an image by a displacement (H, W, 2), with the interpolation `order` of OpenCV."""
     sources = (_positions(values.shape[:2]) - motion).astype(np.float32, copy=False)
-    return cv2.remap(values, sources, None, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REFLECT)  # type: ignore[call-overload]
+    return cv2.remap(values, sources, None, order, borderMode=cv2.BORDER_REFLECT)  # type: ignore[call-overload]
 
 
 def _inpaint(image_rgb: np.ndarray, mask: np.ndarray) -> np.ndarray:
@@ -125,7 +126,8 @@ def _inpaint(image_rgb: np.ndarray, mask: np.ndarray) -> np.ndarray:
     return image_rgb[rows.clip(0, mask.shape[0] - 1), cols.clip(0, mask.shape[1] - 1)]
 
 
-def _add_noise(image_rgb: np.ndarray, deviation: float, rng: np.random.Generator) -> np.ndarray:
+def add_noise(image_rgb: np.ndarray, deviation: float, rng: np.random.Generator) -> np.ndarray:
+    """Add gray Gaussian noise to an 8-bit image."""
     noise = deviation * rng.standard_normal((*image_rgb.shape[:2], 1), np.float32)
     return (image_rgb + noise).clip(0, 255).astype(np.uint8)
 

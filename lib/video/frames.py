@@ -120,7 +120,7 @@ def read_frames(
     )
     if flow_settings is None:
         return map(Frame, inputs)
-    frames = _add_flow(video, inputs, files.flow, flow_settings.preset, mapper)
+    frames = _add_flow(video, inputs, files.flow, flow_settings, mapper)
     return _drop_invalid_flow(frames) if flow_settings.drops_invalid else frames
 
 
@@ -148,7 +148,7 @@ def _add_flow(
     video: Video,
     frames: Iterable[Inputs],
     stored: FlowArchive | FlowFiles | None,
-    preset: str,
+    settings: FlowSettings,
     mapper: Mapper,
 ) -> Iterator[Frame]:
     """Yield each image with its `flow`, `flow_pair` and `starts_shot`."""
@@ -163,7 +163,7 @@ def _add_flow(
             yield image_rgb
 
     if stored is None:
-        flows = estimate_video_flow(video.name, read_ahead(), preset, mapper)
+        flows = estimate_video_flow(video.name, read_ahead(), settings.preset, mapper)
     else:
         flows = (
             fit_flow(stored.read_frame(idx), image_rgb.shape[:2], name=f"the flow in {stored.path}")
@@ -176,7 +176,7 @@ def _add_flow(
         frame = Frame(inputs, flow)
         if previous_rgb is not None and previous_flow is not None:
             forward, backward = previous_flow[..., :2], flow[..., 2:]
-            starts_shot = is_shot_change(
+            starts_shot = not settings.single_shot and is_shot_change(
                 forward, backward, (previous_rgb, image_rgb), is_inverted=is_inverted
             )
             frame = frame._replace(flow_pair=(previous_flow, flow), starts_shot=starts_shot)

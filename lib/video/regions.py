@@ -4,9 +4,8 @@ Maps, positions and flow have the working resolution of the model, (h, w). R is 
 """
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
 from itertools import pairwise
 from typing import Self
 
@@ -17,6 +16,7 @@ from scipy.sparse import csr_array
 from torch import Tensor
 
 from lib.encoding.encoder import Context, PixelMaps
+from lib.networks.detector import ContourNetwork
 from lib.optflow.consistency import find_origins, find_targets, zero_unknown
 from lib.postprocessing.connectivity import OUTSIDE, find_components, label_of_regions
 from lib.postprocessing.doubling import Doubling
@@ -29,7 +29,7 @@ from lib.preprocessing.resampling import average_blocks
 from lib.runtime.errors import InputError
 from lib.video.tracks import count_overlaps
 
-_N_CONTEXT = 64  # All 384 channels would take more memory than the rest of a frame.
+Projection = Callable[[Tensor], Tensor]  # reduces the channels of the detector, as `Propagator.project` does
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,7 +41,7 @@ class FrameRegions:
     small_rgb: np.ndarray  # (h, w, 3), uint8: the frame as results show it
     steps: np.ndarray | None  # see `PixelMaps`
     centers: np.ndarray  # (R, 2): mean row and column
-    context: np.ndarray  # (R, 64): ResNet features of the boundary detector; 0 without one
+    context: np.ndarray  # (R, K), float16: projected ResNet features of the boundary detector; 0 without one
     forward: np.ndarray  # (R, 2): mean flow (dy, dx) to the next frame that is not a repeat
     backward: np.ndarray  # (R, 2): the same to the previous frame
     contrast: tuple[Contrast, ...] | None  # with which the frame was scaled
@@ -50,7 +50,9 @@ class FrameRegions:
     is_repeat: bool = False
 
     @classmethod
-    def from_stages(cls, maps: PixelMaps, graph: RegionGraph, contrast: tuple[Contrast, ...] | None) -> Self:
+    def from_stages(
+        cls, maps: PixelMaps, graph: RegionGraph, contrast: tuple[Contrast, ...] | None, project: Projection
+    ) -> Self:
         """Keep what is needed of the results of `Segmenter.encode` and `Segmenter.oversegment`."""
         if graph.leaves.min() == OUTSIDE:
             raise InputError("a frame has a mask or NaN pixels, which a video graph does not support")
@@ -72,7 +74,7 @@ class FrameRegions:
             small_rgb=average_blocks(maps.picture.original_rgb, maps.factor),
             steps=None if maps.steps is None else maps.steps.astype(np.float16),
             centers=centers,
-            context=_sample_context(maps.context, centers),
+            context=_sample_context(maps.context, centers, project),
             forward=np.zeros_like(centers),
             backward=np.zeros_like(centers),
             contrast=contrast,
@@ -103,11 +105,16 @@ class FrameRegions:
         If `checked`, only the pixels that pass the forward-backward consistency check count.
         """
         shape = int(labels.max()) + 1, int(previous_labels.max()) + 1
-        if self.origins is None:
-            return count_overlaps(labels, previous_labels, shape) if self.is_repeat else csr_array(shape)
-        consistent, unchecked = np.frombuffer(zlib.decompress(self.origins), np.int32).reshape(2, -1)
-        origins = np.cumsum(consistent if checked else unchecked)
-        return count_overlaps(labels.ravel(), np.append(previous_labels, OUTSIDE)[origins], shape)
+        if self.starts_shot:
+            return csr_array(shape)
+        return count_overlaps(labels, self.trace(previous_labels)[0 if checked else 1], shape)
+
+    def trace(self, previous_labels: np.ndarray) -> np.ndarray:
+        """Return the label that each pixel comes from, (2, h w), with and without the consistency check."""
+        if self.origins is None:  # The frame is a repeat.
+            return np.tile(previous_labels.ravel(), (2, 1))
+        origins = np.frombuffer(zlib.decompress(self.origins), np.int32).reshape(2, -1).cumsum(axis=1)
+        return np.append(previous_labels, previous_labels.dtype.type(OUTSIDE)).take(origins)
 
     def smooth(self, labels: np.ndarray) -> np.ndarray:
         """Return the label map (h, w) for the labels (R,) of the regions, after boundary refinement.
@@ -168,19 +175,15 @@ def average_maps(graph: RegionGraph, maps: Iterable[np.ndarray]) -> np.ndarray:
     return np.stack(means, axis=1).astype(np.float32)
 
 
-def _sample_context(context: Context, centers: np.ndarray) -> np.ndarray:
-    """Sample the ResNet features at the centers of the regions, normalize them, and reduce their channels."""
-    reduced = np.zeros((len(centers), _N_CONTEXT), np.float32)
-    for features, stride in context:
+@torch.no_grad()
+@torch.autocast("cpu", enabled=False)
+def _sample_context(context: Context, centers: np.ndarray, project: Projection) -> np.ndarray:
+    """Sample each stage of the detector at the centers of the regions, normalize it, and project them all."""
+    widths = ContourNetwork.N_STAGE_CHANNELS[1:]
+    stages = torch.from_numpy(np.zeros((len(centers), sum(widths)), np.float32))  # Missing stages stay 0.
+    for stage, (features, stride) in zip(stages.split(widths, dim=1), context, strict=False):
         grid = (2 * centers / stride + 1) / features.shape[2:] - 1
         grid_xy = torch.from_numpy(grid).float().flip(1)[None, None]
         sampled = F.grid_sample(features.cpu().float(), grid_xy, padding_mode="border", align_corners=False)
-        reduced += (F.normalize(sampled[0, :, 0].T) @ _projection(features.shape[1])).numpy()
-    return reduced.astype(np.float16)
-
-
-@cache
-def _projection(n_channels: int) -> Tensor:
-    """Return a fixed random projection, which keeps distances on average. Unlike PCA, it suits all frames."""
-    basis, _ = np.linalg.qr(np.random.RandomState(n_channels).normal(size=(n_channels, _N_CONTEXT)))
-    return torch.from_numpy(basis * np.sqrt(n_channels / _N_CONTEXT)).float()
+        stage.copy_(F.normalize(sampled[0, :, 0].T))
+    return project(stages).half().numpy()

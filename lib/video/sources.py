@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -38,9 +39,7 @@ def accept_video(frames: Any, value_range: ValueRange | None) -> Video:
         text = f"must be a path, an array (T, H, W, C), or an iterable of images, got {found}"
         raise InputError(text, parameter="frames")
 
-    def accept(frame: Any) -> RawImage:
-        return accept_image(frame, value_range, name="a frame").without_holes()
-
+    accept = partial(_accept_frame, value_range=value_range)  # Unlike a closure, this can be pickled.
     images: list[Any] = []
     if isinstance(frames, Array | Sequence):
         images += list(frames)
@@ -52,7 +51,7 @@ def accept_video(frames: Any, value_range: ValueRange | None) -> Video:
     if not images:
         raise InputError("the video has no frame")
     times = np.arange(len(images) + 1) / DEFAULT_FRAME_RATE
-    return Video("the video", times, lambda: map(accept, images), value_range=value_range)
+    return Video("the video", times, partial(map, accept, images), value_range=value_range)
 
 
 def accept_channels(frames: Any, video: Video, settings: FlowSettings, flow: Any, extra: Any) -> FrameFiles:
@@ -97,6 +96,10 @@ class GivenFlow:
                 step = complete_step((self.forward[idx], self.backward[idx]), self.shape)
                 flow[..., channels] = step[..., channels]
         return flow
+
+
+def _accept_frame(frame: Any, value_range: ValueRange | None) -> RawImage:
+    return accept_image(frame, value_range, name="a frame").without_holes()
 
 
 def _split_directions(flow: Any, n_frames: int) -> tuple[list, list]:

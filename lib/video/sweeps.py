@@ -1,0 +1,126 @@
+"""Carry the labels of the regions of a keyframe through the frames after or before it.
+
+Where the image has not changed since the keyframe, its labels are copied instead of predicted.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from scipy.ndimage import uniform_filter
+from scipy.sparse import csr_array
+
+from lib.runtime.signals import stop_flag
+from lib.video.memory import Memory
+from lib.video.propagator import Propagator
+from lib.video.region_tensors import Links, Regions, to_tensor
+from lib.video.regions import FrameRegions, average_maps, count_embedding
+from lib.video.tracks import average_features, count_overlaps
+
+_N_OTHER_KEYFRAMES = 2  # They show an object that is occluded in the keyframe from which the labels start.
+
+# A region is still if its colors changed by at most twice the noise plus this tolerance, in 8-bit levels.
+# The noise is the median change. If that exceeds the second value, the camera or the light has moved.
+_STILL_TOLERANCE, _MAX_NOISE = 1.5, 4.0
+_NOISE_WINDOW = 3  # pixels; averaging over it removes most noise, but keeps the change at a moving edge
+_STEP_LEVELS = 32  # A full step of an extra channel counts as this many levels, so motion in depth counts.
+
+
+class Estimate(NamedTuple):
+    """The labels of a frame according to one keyframe."""
+
+    key_idx: int
+    probabilities: csr_array  # (R, C)
+    is_still: np.ndarray  # (R,), bool: True for regions that have not changed since the keyframe
+
+
+class Sweeper:
+    """Run the network over the frames of a video, for C labels, of which at most one `is_background`.
+
+    In its methods, `given` holds the fraction of each region that has each label, (R, C), for each keyframe
+    of a shot. The fractions of a region sum to less than 1 if some of its pixels are not annotated.
+    """
+
+    def __init__(
+        self, network: Propagator, frames: Sequence[FrameRegions], is_background: np.ndarray
+    ) -> None:
+        self._network, self._frames, self._n_embedding = network, frames, count_embedding(frames)
+        self._is_background = torch.from_numpy(is_background)
+
+    def start(self, idx: int, given: Mapping[int, csr_array], arrived: Estimate | None = None) -> Estimate:
+        """Return the labels of a keyframe. Those that `arrived`, or else a prediction, fill its gaps."""
+        missing = (1 - given[idx].sum(axis=1, dtype=np.float32)).round(5)
+        if not missing.any():
+            return Estimate(idx, given[idx], np.ones(len(missing), bool))
+        if arrived is None:
+            regions, labels = self._regions(idx, 1), given[idx].toarray()
+            memory = self._remember(idx, labels, idx, given)
+            predicted = self._step(regions, regions, Links.to_itself(regions), labels, memory)
+        else:
+            predicted = arrived.probabilities.toarray()
+        return Estimate(
+            idx, csr_array(given[idx] + missing[:, None] * predicted), np.ones(len(missing), bool)
+        )
+
+    def sweep(self, key: Estimate, last: int, given: Mapping[int, csr_array]) -> Iterator[Estimate]:
+        """Yield the estimates of the frames after or before a keyframe, up to the frame `last`."""
+        keyframe, direction = self._frames[key.key_idx], 1 if last > key.key_idx else -1
+        estimate, at_key = key, key.probabilities.toarray()
+        memory = self._remember(key.key_idx, at_key, last, given)
+        probabilities, previous = at_key, self._regions(key.key_idx, direction)
+        for before, idx in pairwise(range(key.key_idx, last + direction, direction)):
+            stop_flag.raise_if_set()
+            if self._frames[max(before, idx)].is_repeat:
+                yield estimate
+                continue
+            frame, regions = self._frames[idx], self._regions(idx, direction)
+            probabilities = self._step(regions, previous, self._links(before, idx), probabilities, memory)
+            is_still = _find_still(keyframe, frame, estimate.is_still.take(self._frames[before].graph.leaves))
+            if is_still.any():
+                shape = len(frame), len(keyframe)
+                overlaps = count_overlaps(frame.graph.leaves, keyframe.graph.leaves, shape)
+                probabilities[is_still] = average_features(overlaps, at_key)[is_still]
+            memory.add(regions, to_tensor(probabilities))
+            estimate, previous = Estimate(key.key_idx, csr_array(probabilities), is_still), regions
+            yield estimate
+
+    @torch.no_grad()
+    @torch.autocast("cpu", enabled=False)
+    def _step(
+        self, regions: Regions, previous: Regions, links: Links, probabilities: np.ndarray, memory: Memory
+    ) -> np.ndarray:
+        return self._network(regions, previous, links, to_tensor(probabilities), memory.references())[
+            -1
+        ].numpy()
+
+    @torch.autocast("cpu", enabled=False)
+    def _remember(self, idx: int, labels: np.ndarray, last: int, given: Mapping[int, csr_array]) -> Memory:
+        """Return the memory of a sweep from a keyframe to `last`, with the keyframes nearest to `last`."""
+        others = sorted(given.keys() - {idx}, key=lambda other: (abs(other - last), other))
+        keyframes = {idx: labels} | {other: given[other].toarray() for other in others[:_N_OTHER_KEYFRAMES]}
+        direction = 1 if last >= idx else -1
+        labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in keyframes.items()]
+        return Memory(labeled, self._is_background)
+
+    def _regions(self, idx: int, direction: int) -> Regions:
+        regions = Regions.from_frame(self._frames[idx], self._n_embedding)
+        return regions if direction > 0 else regions.reverse()
+
+    def _links(self, before: int, idx: int) -> Links:
+        links = Links.between(self._frames[min(before, idx)], self._frames[max(before, idx)])
+        return links if idx > before else links.reverse()
+
+
+def _find_still(keyframe: FrameRegions, frame: FrameRegions, was_still: np.ndarray) -> np.ndarray:
+    """Return the regions that look as in a keyframe, and whose pixels (h, w) have always done so."""
+    if not was_still.any():
+        return np.zeros(len(frame), bool)
+    difference = frame.small_rgb.astype(np.float32) - keyframe.small_rgb
+    if frame.steps is not None and keyframe.steps is not None:
+        difference = np.dstack([difference, _STEP_LEVELS * (frame.steps - keyframe.steps)])
+    channels = [np.abs(uniform_filter(each, _NOISE_WINDOW)) for each in np.moveaxis(difference, -1, 0)]
+    change, still_fraction = average_maps(frame.graph, [np.max(channels, axis=0), was_still]).T
+    noise = np.median(change)
+    return (change <= 2 * noise + _STILL_TOLERANCE) & (still_fraction > 1 / 2) & (noise <= _MAX_NOISE)
