@@ -11,9 +11,11 @@ from pathlib import Path
 
 import lib
 from lib import cli
+from lib.cli.types import FLAG
 
 EXAMPLES = (
     "python %(prog)s clip.mp4 --labels 00000.png --out_dir propagated",
+    "python %(prog)s clip.mp4 --labels annotations --partial_masks",
     "python %(prog)s frames --labels annotations --weights log/best_model.pth",
 )
 
@@ -30,8 +32,16 @@ def build_parser() -> cli.Parser:
     parser.add_argument("--out_dir", type=Path, default=Path("propagated"), metavar="DIR", help=text)
     text = "treat the pixels with this label as not annotated, and predict them too; default: none"
     cli.add_shared(parser, "ignore_label", help=text)
+    text = "let a mask show only some objects, such as a new one, and carry the others through its frame"
+    parser.add_argument("--partial_masks", help=text, **FLAG)
+    text = "declare that the video has no shot change, so that fast motion is not taken for one"
+    parser.add_argument("--single_shot", help=text, **FLAG)
     text = "load this checkpoint or pretrained model, which may be a base, adapted or flow model"
     cli.add_shared(parser, "comp_model_weights", aliases=["--weights", "--base_model_weights"], help=text)
+    text = (
+        "load the propagation network from this result of train_propagation.py; default: the pretrained one"
+    )
+    parser.add_argument("--propagation_weights", type=Path, metavar="FILE", help=text)
     cli.add_shared(parser, "device")
     return parser
 
@@ -40,7 +50,16 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
     """Write the masks and the overlay, and return the mask file of each frame."""
     args = build_parser().parse_args(argv)
     segmenter = lib.Segmenter.from_checkpoint(args.comp_model_weights, device=lib.resolve_device(args.device))
-    return lib.propagate_masks(segmenter, args.video, args.labels, args.out_dir, args.ignore_label)
+    return lib.propagate_masks(
+        segmenter,
+        args.video,
+        args.labels,
+        args.out_dir,
+        args.ignore_label,
+        partial=args.partial_masks,
+        single_shot=args.single_shot,
+        propagation_weights=args.propagation_weights,
+    )
 
 
 if __name__ == "__main__":

@@ -197,12 +197,10 @@ def _show_grays(annotation: Annotation) -> dict[int, Key]:
 def _rank_as_original(annotation: Annotation) -> tuple[bool, ...]:
     """Return the signs that a label map is an output that an editor has converted, the strongest first."""
     has_numbers = not annotation.colors and max(annotation.objects, default=0) < _MAX_GAP
-    is_gray = str not in map(type, annotation.colors.values())
     return (
         annotation.is_like_output,
         not has_numbers or annotation.mode == "1",
-        is_gray,
-        is_gray and annotation.mode == "P",
+        str not in map(type, annotation.colors.values()),
         not annotation.has_values,
     )
 

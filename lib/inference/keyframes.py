@@ -108,9 +108,8 @@ def _draw_mask(annotations: Sequence[Annotation], objects: Objects) -> np.ndarra
     for each in annotations:
         if each.is_replaced:
             continue
-        values, idx, counts = np.unique(
-            np.ma.filled(each.stored.labels.astype(int), VOID), return_inverse=True, return_counts=True
-        )
+        stored = np.ma.filled(each.stored.labels.astype(int), VOID)
+        values, idx, counts = np.unique(stored, return_inverse=True, return_counts=True)
         labels = np.array([objects.labels[each].get(value, min(value, 0)) for value in values.tolist()])
         idx = idx.reshape(mask.shape)
         mask[(labels[idx] == VOID) & (mask == 0)] = VOID
@@ -124,9 +123,8 @@ def _log_objects(masks: Mapping[int, np.ndarray], frames: Sequence[Path], object
         labels = [label for label in np.unique(masks[idx]).tolist() if label > 0]
         names = objects.colors | objects.names if objects.mode == "RGB" else objects.names
         texts = [f"{label} ({names[label]})" if label in names else str(label) for label in labels]
-        logger.info(
-            "objects in frame %s: %s", frames[idx].stem, shorten(", ".join(texts), MAX_LINE) or "none"
-        )
+        listed = shorten(", ".join(texts), MAX_LINE)
+        logger.info("objects in frame %s: %s", frames[idx].stem, listed or "none")
     if len(masks) > _N_LOGGED_FRAMES:
         names_of_others = ", ".join(frames[idx].stem for idx in list(masks)[_N_LOGGED_FRAMES:])
         logger.info("further annotated frames: %s", shorten(names_of_others, MAX_LINE))

@@ -6,10 +6,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from skimage.data import astronaut
 
 import lib
 import propagate_masks
 from helpers import fails_with, write_frames, write_video
+from lib.runtime.defaults import PROPAGATION_WEIGHTS
+from lib.video.frames import FrameFiles
+from lib.video.linking import LinkedVideo, default_flow
+from mask_formats import FOLDER, FORMATS as WRITERS
 from scenes import make_clip
 
 av = pytest.importorskip("av")
@@ -107,6 +112,79 @@ def test_a_second_run_replaces_only_unedited_masks(capsys):
     Image.fromarray(~MASKS[1]).save("out/masks/1.png")
     assert "may be an annotation" in fails_with(propagate_masks.main, ARGV, capsys)
     np.testing.assert_array_equal(Image.open("out/masks/1.png"), ~MASKS[1])
+
+
+@pytest.fixture(scope="module")
+def boxes(tmp_path_factory):
+    """The video file, the graph and the masks of three textured boxes that move to the right."""
+    frames = np.stack(4 * [make_clip(1, start=-99)[0][0]])
+    masks = np.zeros(frames.shape[:3], np.uint8)
+    for idx, (frame, mask) in enumerate(zip(frames, masks, strict=True)):
+        for label, (top, left) in enumerate([(6, 6), (36, 32), (6, 60)], 1):
+            box = np.s_[top : top + 22, left + 2 * idx : left + 2 * idx + 24]
+            frame[box], mask[box] = (
+                FRAMES[0, :22, -24:] // 2 + 160 * np.eye(3, dtype=np.uint8)[label - 1],
+                label,
+            )
+    file = tmp_path_factory.mktemp("video") / "boxes.mp4"
+    write_video(av, file, frames)
+    segmenter = lib.Segmenter.from_checkpoint("fast_flow")
+    return file, LinkedVideo(segmenter, lib.open_video(file), FrameFiles(), default_flow(segmenter)), masks
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_added(name, boxes, monkeypatch):
+    video, graph, masks = boxes
+    # The graph does not depend on the annotations, so all runs share it.
+    monkeypatch.setattr(lib.Segmenter, "from_checkpoint", lambda *_, **__: graph.segmenter)
+    monkeypatch.setattr("lib.inference.mask_files.LinkedVideo", lambda *_, **__: graph)
+
+    def find_labels(*options):
+        """Return the value or color at the center of each box, and of the background, in each frame."""
+        found = run([str(video), f"--labels={FOLDER}", "--out_dir=out", *options])
+        return [
+            mask[[17, 47, 17, 60], np.add([18, 44, 72, 2], 2 * idx)].tolist()
+            for idx, mask in enumerate(found)
+        ]
+
+    WRITERS[name](0, masks[0] * (masks[0] < 3))
+    before = find_labels()
+    first, second, _, background = before[0]
+    assert background != first != second != background
+    assert [labels[:2] for labels in before] == 4 * [[first, second]]
+
+    corrected = Image.open("out/masks/00001.png").convert("RGB")
+    corrected.paste(0, (0, 0, 96, 9))
+    corrected.save(FOLDER / "00001.png")
+    assert [labels[:2] for labels in find_labels()] == 4 * [[first, second]]
+    np.testing.assert_array_equal(Image.open("out/masks/00001.png").convert("RGB"), corrected)
+
+    WRITERS[name](2, masks[2] * (masks[2] == 3))
+    after = find_labels("--partial_masks")
+    third = after[2][2]
+    assert third not in (first, second, background)
+    assert [labels[:2] for labels in after] == 4 * [[first, second]]
+    assert after[3] == [first, second, third, background]
+
+
+def test_a_single_shot_carries_masks_across_a_shot_change(caplog):
+    changed = np.where(MASKS[2, ..., None], FRAMES[2], astronaut()[300:364, 100:196])
+    Image.fromarray(changed).save("clip/2.png")
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+    assert not run()[2].any()
+    assert "--single_shot" in caplog.text
+    assert run([*ARGV, "--single_shot"])[2][MASKS[2]].mean() > 0.5
+
+
+def test_the_propagation_weights_are_used(capsys):
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+    checkpoint = lib.read_checkpoint(PROPAGATION_WEIGHTS)
+    weights = {name: -value for name, value in checkpoint["weights"].items()}
+    lib.save_checkpoint({**checkpoint, "weights": weights}, Path("other.pth"))
+    assert (run([*ARGV, "--propagation_weights=other.pth"]) != run()).any()
+    assert "missing.pth" in fails_with(
+        propagate_masks.main, [*ARGV, "--propagation_weights=missing.pth"], capsys
+    )
 
 
 def test_a_mask_that_is_edited_during_a_run_is_kept(monkeypatch, caplog):
