@@ -1,30 +1,47 @@
-"""Measure the region similarity J and the time of mask propagation.
+"""Measure the region similarity J, the boundary measure F and the time of mask propagation.
 
-J is the IoU of each object, averaged over the objects and frames of a video, and then over the videos. As in
-the protocol of DAVIS 2016 (Perazzi et al., CVPR 2016), the given frames and the last frame do not count, and
-an object that is rightly absent scores 1. Void pixels, and objects that no given mask shows, do not count
-either. See convert_videos.py for the downloads.
+As in DAVIS 2017 (Pont-Tuset et al., arXiv 1704.00675), J and F are averaged over the frames of an object, and
+then over the objects. The given frames and the last frame do not count, and an object that is rightly absent
+scores 1. Void pixels, and objects that no given mask shows, do not count either. See convert_videos.py for
+the downloads. The method sam2 needs the package transformers, and downloads SAM 2.1 tiny.
 
-    python -m benchmarks.benchmark_propagation davis DAVIS2016/DAVIS --methods fast_flow fast warping tracks
+    python -m benchmarks.benchmark_propagation davis2017 DAVIS2017/DAVIS --methods fast_flow copying warping
 """
 
 import argparse
 import math
 import time
 from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
+import torch
+import torch.nn.functional as F
+from scipy.spatial import KDTree
 
 from benchmarks.convert_videos import READERS, VOID_LABEL, Video, read_videos
 from benchmarks.whole_videos import connect, track
 from lib.cli.types import existing_dir, positive_int
 from lib.files.images import read_image
+from lib.networks.detector import ContourNetwork
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.runtime.memory import keep_freed_memory
 from lib.video.tracks import count_overlaps
 
 N_TRACKED = 200  # superpixels per frame, the default of the command
+BOUNDARY_TOLERANCE = 0.008  # of the diagonal of a frame
+SAM2, SAM2_SIZE = "facebook/sam2.1-hiera-tiny", 1024
+
+
+class Result(NamedTuple):
+    """The scores of a method on one video."""
+
+    scores: dict[int, np.ndarray]  # J and F of each object
+    seconds: float  # of processor time per frame
+    propagation_seconds: float  # without building the graph
 
 
 def choose_masks(video: Video, interval: float) -> dict[int, np.ndarray]:
@@ -36,16 +53,46 @@ def choose_masks(video: Video, interval: float) -> dict[int, np.ndarray]:
     return {idx: video.read_labels(idx) for idx in chosen}
 
 
-def region_similarity(video: Video, given: Mapping[int, np.ndarray], predicted: np.ndarray) -> float:
-    """Return the J of masks (T, H, W); NaN if no object or no frame is left to evaluate."""
-    objects, ious = np.setdiff1d(list(given.values()), [0, VOID_LABEL]), []
+def region_similarity(found: np.ndarray, expected: np.ndarray) -> float:
+    """Return J, the IoU of two boolean masks."""
+    union = np.count_nonzero(found | expected)
+    return np.count_nonzero(found & expected) / union if union else 1.0
+
+
+def boundary_measure(found: np.ndarray, expected: np.ndarray) -> float:
+    """Return F, the harmonic mean of the precision and the recall of the boundary of a boolean mask."""
+    ours, theirs = _list_boundary(found), _list_boundary(expected)
+    if not (len(ours) and len(theirs)):
+        return float(len(ours) == len(theirs))
+    radius = math.ceil(BOUNDARY_TOLERANCE * math.hypot(*found.shape))
+    precision, recall = (
+        np.mean(KDTree(targets).query(points, distance_upper_bound=radius + 1)[0] <= radius)
+        for points, targets in ((ours, theirs), (theirs, ours))
+    )
+    return float(2 * precision * recall / (precision + recall)) if precision + recall else 0.0
+
+
+def _list_boundary(mask: np.ndarray) -> np.ndarray:
+    """Return the pixels (n, 2) that differ from their right, lower or lower right neighbor."""
+    block = np.ones((2, 2), np.uint8)
+    return np.argwhere(cv2.morphologyEx(mask.astype(np.uint8), cv2.MORPH_GRADIENT, block, anchor=(0, 0)))
+
+
+def score_objects(video: Video, given: Mapping[int, np.ndarray], masks: np.ndarray) -> dict[int, np.ndarray]:
+    """Return J and F of each object in masks (T, H, W); nothing if no frame is left to evaluate."""
+    scores: dict[int, list[tuple[float, float]]] = {}
+    objects = np.setdiff1d(list(given.values()), [0, VOID_LABEL]).tolist()
     for idx in video.masks.keys() - {*given, len(video.frames) - 1}:
         truth = video.read_labels(idx)
         for label in objects:
-            found, expected = (predicted[idx] == label) & (truth != VOID_LABEL), truth == label
-            union = np.count_nonzero(found | expected)
-            ious.append(np.count_nonzero(found & expected) / union if union else 1)
-    return float(np.mean(ious)) if ious else math.nan
+            pair = (masks[idx] == label) & (truth != VOID_LABEL), truth == label
+            scores.setdefault(label, []).append((region_similarity(*pair), boundary_measure(*pair)))
+    return {label: np.mean(of_frames, axis=0) for label, of_frames in scores.items()}
+
+
+def copy(video: Video, first: int, mask: np.ndarray) -> np.ndarray:
+    """Repeat a mask in every frame."""
+    return np.broadcast_to(mask, (len(video.frames), *mask.shape))
 
 
 def warp(video: Video, first: int, mask: np.ndarray) -> np.ndarray:
@@ -69,53 +116,100 @@ def follow_tracks(video: Video, first: int, mask: np.ndarray) -> np.ndarray:
     return counts.toarray().argmax(axis=1).astype(np.uint8)[labels]
 
 
-BASELINES = {"warping": warp, "tracks": follow_tracks}
+@cache
+def load_sam2() -> Any:
+    from transformers import Sam2VideoModel
+
+    return Sam2VideoModel.from_pretrained(SAM2, use_kernels=False).eval()
 
 
-def score_video(method: str, video: Video, interval: int | None) -> list[float]:
-    """Return J from the first mask and at an `interval`, and the total and propagation seconds per frame."""
-    given, start = choose_masks(video, math.inf), time.process_time()
-    graph = None if method in BASELINES else connect(method, video)
-    built = time.process_time()
-    if graph is None:
-        predicted = BASELINES[method](video, *next(iter(given.items())))
+def run_sam2(video: Video, first: int, mask: np.ndarray) -> np.ndarray:
+    """Propagate a mask forward with SAM 2.1 tiny (Ravi et al., arXiv 2408.00714)."""
+    from transformers import Sam2VideoInferenceSession
+
+    def resize(values: Any, size: int | tuple[int, ...] = SAM2_SIZE) -> torch.Tensor:
+        return F.interpolate(torch.as_tensor(values).float(), size, mode="bilinear")
+
+    frames = np.stack([read_image(file) for file in video.frames]) / 255
+    pixels = resize(np.moveaxis((frames - ContourNetwork.RGB_MEAN) / ContourNetwork.RGB_STD, -1, 1))
+    session = Sam2VideoInferenceSession(pixels, *mask.shape, dtype=torch.float32)
+    objects = np.setdiff1d(mask, [0, VOID_LABEL]).tolist()
+    for label in objects:
+        session.add_mask_inputs(
+            session.obj_id_to_idx(label), first, resize(mask[None, None] == label).round()
+        )
+    session.obj_with_new_inputs = list(objects)
+    masks = np.zeros((len(frames), *mask.shape), np.uint8)
+    for output in load_sam2().propagate_in_video_iterator(session, start_frame_idx=first):
+        logits = resize(output.pred_masks, mask.shape)[:, 0]
+        masks[output.frame_idx] = np.where(logits.amax(dim=0) > 0, np.take(objects, logits.argmax(dim=0)), 0)
+    return masks
+
+
+BASELINES = {"copying": copy, "warping": warp, "tracks": follow_tracks, "sam2": run_sam2}
+
+
+def score_video(method: str, video: Video, interval: float = math.inf, weights: Path | None = None) -> Result:
+    """Evaluate a baseline from the first mask, or a model from masks at an `interval`."""
+    given = choose_masks(video, math.inf if method in BASELINES else interval)
+    start = built = time.process_time()
+    if method in BASELINES:
+        masks = BASELINES[method](video, *next(iter(given.items())))
     else:
-        predicted = graph.propagate(given, ignore_label=VOID_LABEL)
+        graph, built = connect(method, video, weights), time.process_time()
+        masks = graph.propagate(given, ignore_label=VOID_LABEL)
     seconds = [(time.process_time() - each) / len(video.frames) for each in (start, built)]
-    from_first, from_several = region_similarity(video, given, predicted), math.nan
-    if graph is not None and interval is not None:
-        given = choose_masks(video, interval)
-        from_several = region_similarity(video, given, graph.propagate(given, ignore_label=VOID_LABEL))
-    return [from_first, from_several, *seconds]
+    return Result(score_objects(video, given, masks), *seconds)
 
 
-def main(argv: Sequence[str] | None = None) -> dict[str, list[float]]:
-    """Print a row for each video and their mean, and return the means of each method."""
+def summarize(results: Sequence[Result]) -> dict[str, float]:
+    """Average J and F over the objects, and J and the times also over the videos."""
+    j, f = np.mean([each for result in results for each in result.scores.values()], axis=0)
+    of_videos = [np.mean([each[0] for each in result.scores.values()]) for result in results]
+    return {
+        "J": j,
+        "F": f,
+        "J&F": (j + f) / 2,
+        "J of videos": float(np.mean(of_videos)),
+        "seconds per frame": float(np.mean([result.seconds for result in results])),
+        "seconds for propagation": float(np.mean([result.propagation_seconds for result in results])),
+    }
+
+
+def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, float]]:
+    """Print a row for each object and a summary for each method, and return the summaries."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("dataset", choices=READERS, help="evaluate on this dataset")
     parser.add_argument("source", type=existing_dir, help="read the unpacked download from this folder")
-    text = "evaluate these pretrained models, checkpoints, or the baselines warping and tracks"
+    text = f"evaluate these pretrained models, checkpoints, or the baselines {', '.join(BASELINES)}"
     parser.add_argument("--methods", nargs="+", default=["fast_flow"], help=text)
-    parser.add_argument("--every", type=positive_int, metavar="N", help="also give a mask every N frames")
+    text = "use this result of train_propagation.py instead of the pretrained network"
+    parser.add_argument("--propagation_weights", type=Path, help=text)
+    text = "give the models a mask every N frames, and not only the first one"
+    parser.add_argument("--every", type=positive_int, default=math.inf, metavar="N", help=text)
     parser.add_argument("--videos", nargs="+", help="evaluate only these videos")
     parser.add_argument("--n_frames", type=positive_int, help="use only this many frames of each video")
     args = parser.parse_args(argv)
     videos = [
         each for each in read_videos(args.dataset, args.source) if each.name in (args.videos or [each.name])
     ]
+    if "sam2" in args.methods:
+        load_sam2()  # Loading does not count in the time.
 
-    print("method,video,j_first_mask,j_several_masks,total_seconds,propagation_seconds")
-    results = {}
+    print("method,video,object,j,f")
+    summaries = {}
     for method in args.methods:
-        rows = []
+        results = []
         for video in videos:
-            rows.append(score_video(method, video.shorten(args.n_frames), args.every))
-            print(method, video.name, *(f"{each:.4f}" for each in rows[-1]), sep=",", flush=True)
-        results[method] = np.ma.masked_invalid(rows).mean(axis=0).filled(math.nan).tolist()
-        print(method, "mean", *(f"{each:.4f}" for each in results[method]), sep=",")
-    return results
+            result = score_video(method, video.shorten(args.n_frames), args.every, args.propagation_weights)
+            for label, (j, f) in result.scores.items():
+                print(f"{method},{video.name},{label},{j:.4f},{f:.4f}", flush=True)
+            results += [result] if result.scores else []
+        summaries[method] = summarize(results)
+        print(f"{method}:", ", ".join(f"{name} {value:.4f}" for name, value in summaries[method].items()))
+    return summaries
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ xiph      dataset/ and groundtruth/         svxbench/ of LIBSVX, https://web.eec
 sbi2015   Board/, CAVIAR1/ and so on        https://github.com/zhimingluo/MovingObjectSegmentation
 camvid    val/ and valannot/                CamVid/ of https://github.com/alexgkendall/SegNet-Tutorial
 davis     JPEGImages/ and Annotations/      DAVIS/ of https://davischallenge.org/davis2016/code.html
+davis2017 JPEGImages/ and Annotations/      DAVIS/ of https://davischallenge.org/davis2017/code.html
 """  # noqa: E501
 
 import argparse
@@ -115,13 +116,17 @@ def read_davis(source: Path) -> list[Video]:
     def decode(mask: Image.Image) -> np.ndarray:
         return np.asarray(mask.convert("L")) > 127
 
-    videos = []
-    for name in sorted(read_split(str(source / "ImageSets/480p/val.txt"))):
-        frames, masks = (
-            source.glob(f"{kind}/480p/{name}/*[0-9].*") for kind in ("JPEGImages", "Annotations")
-        )
-        videos.append(_pair(name, frames, masks, decode))
-    return videos
+    return _read_davis_list(source, "ImageSets/480p/val.txt", decode)
+
+
+def read_davis2017(source: Path) -> list[Video]:
+    """Return those validation videos of DAVIS 2017 that `source` has, with one label per object."""
+
+    def decode(mask: Image.Image) -> np.ndarray:
+        labels = np.asarray(mask)
+        return np.where(labels == VOID_LABEL, 0, labels)  # The official evaluation counts void as background.
+
+    return _read_davis_list(source, "ImageSets/2017/val.txt", decode)
 
 
 READERS = {
@@ -130,6 +135,7 @@ READERS = {
     "xiph": read_xiph,
     "camvid": read_camvid,
     "davis": read_davis,
+    "davis2017": read_davis2017,
 }
 
 
@@ -155,6 +161,16 @@ def write_video(folder: Path, video: Video, annotated: Sequence[int], *, as_jpeg
             shutil.copyfile(file, frames / f"{idx:05}{file.suffix.lower()}")
     for idx in annotated:
         Image.fromarray(video.read_labels(idx)).save(masks / f"{idx:05}.png")
+
+
+def _read_davis_list(source: Path, split: str, decode: Callable[[Image.Image], np.ndarray]) -> list[Video]:
+    videos = []
+    for name in sorted(read_split(str(source / split))):
+        frames, masks = (
+            source.glob(f"{kind}/480p/{name}/*[0-9].*") for kind in ("JPEGImages", "Annotations")
+        )
+        videos.append(_pair(name, frames, masks, decode))
+    return videos
 
 
 def _pair(

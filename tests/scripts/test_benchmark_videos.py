@@ -160,6 +160,23 @@ def test_propagation_is_evaluated_without_the_given_and_the_last_frame(tmp_path)
     video = convert_videos.Video("disk", *files, np.asarray)
     given = benchmark_propagation.choose_masks(video, 3)
     only_second = masks * (np.arange(5) == 1)[:, None, None]
-    assert benchmark_propagation.region_similarity(video, given, only_second) == 0.5
-    for method in ("fast", "warping", "tracks"):
-        assert benchmark_propagation.score_video(method, video, 3)[0] > 0.6
+    np.testing.assert_allclose(benchmark_propagation.score_objects(video, given, only_second)[1], 0.5)
+    for method in ("fast", "copying", "warping", "tracks"):
+        assert benchmark_propagation.score_video(method, video, 3).scores[1][0] > 0.6
+
+
+def test_davis_2017_is_averaged_over_objects(tmp_path):
+    """Of three objects in two videos, one moves by half its width, so that copying gives it a J of 1/3."""
+    for video, n_objects in (("one", 1), ("two", 2)):
+        for idx in range(3):
+            labels = np.zeros((60, 100))
+            labels[5:25, 10:30], labels[35:55, 10 + 10 * idx : 30 + 10 * idx] = 1, 2 * (n_objects > 1)
+            save(np.dstack(3 * [labels]), tmp_path / f"JPEGImages/480p/{video}/{idx:05}.jpg")
+            save(labels, tmp_path / f"Annotations/480p/{video}/{idx:05}.png")
+    (tmp_path / "ImageSets/2017").mkdir(parents=True)
+    (tmp_path / "ImageSets/2017/val.txt").write_text("one\ntwo\nabsent\n")
+    summary = benchmark_propagation.main(["davis2017", str(tmp_path), "--methods=copying"])["copying"]
+    assert summary["J"] == pytest.approx((1 + 1 + 1 / 3) / 3)
+    assert summary["J of videos"] == pytest.approx((1 + 2 / 3) / 2)
+    # Within one pixel, 12 pixels of two sides and 2 of a third one match, of 80 in each boundary.
+    assert summary["F"] == pytest.approx((1 + 1 + 26 / 80) / 3)
