@@ -68,3 +68,16 @@ def make_two_disks(n_frames):
     colors = np.array([(50, 80, 50), (190, 30, 20), (20, 40, 190), (190, 180, 30)])
     texture = gravel()[rows, cols + np.choose(labels, [0, 100 - 3 * idx, 200 + 3 * idx, 0])] // 4
     return np.uint8(colors[labels] + texture[..., None]), labels
+
+
+def move_disks(paths, shape=(96, 160), radius=13):
+    """Return frames and labels of equal red disks, given the (row, column) of each one in each frame."""
+    rows, cols = np.indices(shape)
+    ground = np.uint8(gravel()[rows % 512, cols % 512, None] * (0.3, 0.4, 0.3) + 40)
+    frames, labels = np.stack(len(paths[0]) * [ground]), np.zeros((len(paths[0]), *shape), np.uint8)
+    for label, path in enumerate(paths, 1):
+        for idx, center in enumerate(path):
+            inside = np.hypot(rows - center[0], cols - center[1]) < radius
+            coat = np.roll(ground[::-1], center, axis=(0, 1)) // 2 + np.uint8([170, 0, 0])
+            frames[idx][inside], labels[idx][inside] = coat[inside], label
+    return frames, labels

@@ -29,6 +29,7 @@ SHORTENED = {
     "train_base_model": _TRAINING,
     "train_optflow_composite_model": f"{_TRAINING} --boundary_crops 1 {_SPLITS}",
     "train_contours": "--train_iter 1 --nworkers 0",
+    "train_propagation": "--train_iter 1 --n_clips 1",
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
@@ -111,6 +112,9 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
             files[f"DAVIS2017/DAVIS/Annotations/480p/{video}/{frame}.png"] = truth
     Path("train.txt").write_text(davis.read_split("train")[0])
     Path("videos.txt").write_text(video)
+    Path("DAVIS2017/DAVIS/ImageSets/480p").mkdir(parents=True)
+    for name in ("train.txt", "videos.txt"):  # The built-in splits then have only these videos.
+        shutil.copy(name, "DAVIS2017/DAVIS/ImageSets/480p")
     shutil.copy(cli.REPO_ROOT / "trained_models/fast_flow_model.pth", "flow.pth")
     for name, content in files.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)

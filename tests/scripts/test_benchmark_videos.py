@@ -161,8 +161,9 @@ def test_propagation_is_evaluated_without_the_given_and_the_last_frame(tmp_path)
     given = benchmark_propagation.choose_masks(video, 3)
     only_second = masks * (np.arange(5) == 1)[:, None, None]
     np.testing.assert_allclose(benchmark_propagation.score_objects(video, given, only_second)[1], 0.5)
-    for method in ("fast", "copying", "warping", "tracks"):
-        assert benchmark_propagation.score_video(method, video, 3).scores[1][0] > 0.6
+    copied = benchmark_propagation.score_video("copying", video).scores[1][0]
+    for method in ("fast", "warping", "tracks"):
+        assert benchmark_propagation.score_video(method, video, 3).scores[1][0] > max(copied, 0.6)
 
 
 def test_davis_2017_is_averaged_over_objects(tmp_path):

@@ -2,9 +2,12 @@
 
 import numpy as np
 import pytest
-from skimage.data import astronaut
+import torch
+from skimage.data import astronaut, coffee
 
-from scenes import make_clip
+import lib
+from lib.networks.detector import ContourNetwork
+from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
 SEGMENTER = Segmenter.from_checkpoint("fast_flow")
@@ -16,12 +19,18 @@ def graph():
     return VideoGraph(SEGMENTER, FRAMES)
 
 
+@pytest.fixture(scope="module")
+def two_disks():
+    frames, labels = move_disks([[(row, 20 + 4 * idx) for idx in range(9)] for row in (18, 50)], (68, 96))
+    return VideoGraph(SEGMENTER, frames), labels
+
+
 def worst_iou(found, expected):
     return ((found & expected).sum(axis=(1, 2)) / (found | expected).sum(axis=(1, 2))).min()
 
 
 @pytest.mark.parametrize("keys", [[0], [4], [8], [7, 2, 3], range(9)])
-def test_masks_spread_in_both_directions_without_a_network(graph, keys, caplog, monkeypatch):
+def test_masks_spread_in_both_directions_without_the_model(graph, keys, caplog, monkeypatch):
     monkeypatch.setattr(SEGMENTER, "model", None)
     found = graph.propagate({idx: MASKS[idx] for idx in keys})
     assert found.dtype == bool
@@ -43,6 +52,109 @@ def test_ignored_pixels_are_predicted(graph):
     found = graph.propagate({0: half, 4: stroke, 6: np.full_like(half, 255)}, ignore_label=255)
     assert found.max() == 1
     assert worst_iou(found == 1, MASKS) > 0.9
+
+
+def test_two_objects_of_one_color_keep_their_labels_when_they_cross():
+    steps = range(17)
+    frames, labels = move_disks(
+        [[(40, 32 + 6 * idx) for idx in steps], [(54, 128 - 6 * idx) for idx in steps]]
+    )
+    found = VideoGraph(SEGMENTER, frames).propagate({0: labels[0]})
+    for label in (1, 2):
+        assert worst_iou(found[-3:] == label, labels[-3:] == label) > 0.8
+
+
+def test_an_object_that_leaves_does_not_jump_to_its_twin():
+    steps = range(12)
+    frames, labels = move_disks(
+        [[(25, 130 + 6 * idx) for idx in steps], [(70, 70 + 4 * idx) for idx in steps]]
+    )
+    found = VideoGraph(SEGMENTER, frames).propagate({0: labels[0] == 1})
+    assert worst_iou(found[:4], labels[:4] == 1) > 0.85
+    assert not found[9:].any()
+
+
+def test_the_nearer_of_two_keyframes_that_disagree_wins(two_disks):
+    graph, labels = two_disks
+    swapped = np.uint8([0, 2, 1])[labels]
+    found = graph.propagate({0: labels[0], 8: swapped[8]})
+    for label in (1, 2):
+        assert worst_iou(found[:3] == label, labels[:3] == label) > 0.85
+        assert worst_iou(found[6:] == label, swapped[6:] == label) > 0.85
+
+
+def test_objects_that_differ_only_in_texture_are_recognized_after_a_jump():
+    rows, cols = np.indices((96, 288))
+    textures = [128 + 90 * np.sign(np.sin(each * np.pi / 4 + 0.1)) for each in (rows, cols)]
+    labels = np.zeros((2, 96, 288), np.uint8)
+    for idx, label, col in ((0, 1, 40), (0, 2, 180), (1, 2, 110), (1, 1, 250)):
+        labels[idx][np.hypot(rows - 48, cols - col) < 30] = label
+    frames = np.choose(labels, [40, *textures])[..., None].repeat(3, axis=3).astype(np.uint8)
+    frames[labels == 0] = 30, 90, 160
+    found = VideoGraph(SEGMENTER, frames, flow=np.zeros((1, 96, 288, 2)), single_shot=True)
+    found = found.propagate({0: labels[0]})
+    for label in (1, 2):
+        assert worst_iou(found == label, labels == label) > 0.6
+
+
+def make_segmenter(kind):
+    loaded = lib.load_model("fast")
+    torch.manual_seed(0)
+    if kind == "adapted":
+        loaded = lib.build_adapted_model(loaded)
+    elif kind == "another detector":
+        loaded = lib.add_contours(loaded, ContourNetwork())
+    else:
+        return Segmenter.from_checkpoint(kind)
+    return Segmenter(loaded.model.eval(), loaded.scales, merging=loaded.merging)
+
+
+@pytest.mark.parametrize("kind", ["fast", "base", "adapted", "another detector"])
+def test_other_models_propagate_too(kind):
+    assert worst_iou(VideoGraph(make_segmenter(kind), FRAMES[:5]).propagate({2: MASKS[2]}), MASKS[:5]) > 0.85
+
+
+def test_depth_carries_a_camouflaged_object():
+    ground = make_clip(1, start=-50)[0][0]
+    frames = [np.where(MASKS[idx, ..., None], np.roll(ground[::-1], 3 * idx, 1), ground) for idx in range(4)]
+    graph = VideoGraph(Segmenter.from_checkpoint(reduce=2), frames, extra=5.0 - 3 * MASKS[:4])
+    assert worst_iou(graph.propagate({0: MASKS[0]}), MASKS[:4]) > 0.85
+
+
+def test_a_second_call_gives_equal_masks_also_under_autocast(graph):
+    expected = graph.propagate({4: MASKS[4]})
+    with torch.autocast("cpu", torch.bfloat16):
+        np.testing.assert_array_equal(graph.propagate({4: MASKS[4]}), expected)
+
+
+@pytest.mark.parametrize("keys", [(0, 5), (8, 2)])
+def test_a_partial_mask_adds_its_object(two_disks, keys, caplog):
+    graph, labels = two_disks
+    masks = {idx: labels[idx] * (labels[idx] == label) for label, idx in enumerate(keys, 1)}
+    found = graph.propagate({**masks, 4: np.zeros_like(labels[4])}, partial=True)
+    for label, idx in enumerate(keys, 1):
+        assert worst_iou(found == label, labels == label) > 0.85
+        np.testing.assert_array_equal(found[idx] == label, masks[idx] == label)
+        assert set(np.unique(masks[idx])) == {0, label}  # The given arrays are not changed.
+    assert not caplog.messages
+
+
+def test_an_object_that_ends_abruptly_is_named_with_the_option(two_disks, caplog):
+    graph, labels = two_disks
+    second = labels[5] * (labels[5] == 2)
+    np.testing.assert_array_equal(graph.propagate({0: labels[0], 5: second})[5], second)
+    (message,) = caplog.messages
+    assert all(part in message for part in ("frame 5", "label 1;", "--partial_masks", "partial=True"))
+
+
+def test_a_fast_pan_is_followed_in_a_single_shot(caplog):
+    frames = np.stack([coffee()[100:164, left : left + 96] for left in range(100, 244, 24)])
+    frames[MASKS[:6]] = 40, 70, 220
+    assert not VideoGraph(SEGMENTER, frames).propagate({0: MASKS[0]})[-1].any()
+    assert "single_shot=True" in caplog.text
+    graph = VideoGraph(SEGMENTER, frames, single_shot=True)
+    assert graph.shots == [range(6)]
+    assert worst_iou(graph.propagate({0: MASKS[0]}), MASKS[:6]) > 0.8
 
 
 def test_an_object_that_enters_later_is_found_from_its_entry():
