@@ -30,7 +30,7 @@ def build_parser() -> cli.Parser:
     text = "generate this many training clips; each takes about 5 seconds and 15 MB of memory"
     parser.add_argument("--n_clips", type=positive_int, default=240, metavar="N", help=text)
     text = "train for this many steps"
-    parser.add_argument("--train_iter", type=positive_int, default=2000, metavar="N", help=text)
+    parser.add_argument("--train_iter", type=positive_int, default=3000, metavar="N", help=text)
     text = "seed the initial weights and the order of the clips"
     parser.add_argument("--seed", type=non_negative_int, default=0, help=text)
     text = f"write {PROPAGATION_WEIGHTS.name} to this folder"

@@ -25,7 +25,7 @@ _Described = TypeVar("_Described", Regions, Reference)
 # Consecutive steps of one sweep are too similar, so each batch continues a few of many sweeps.
 _N_SWEEPS, _BATCH_SIZE = 40, 2
 _LEARNING_RATE, _PROJECTION_RATE = 4e-3, 6e-4  # The projection has most of the weights, and could overfit.
-_N_REPORTS = 5  # in a run
+_N_REPORTS = 6  # in a run
 _ROUND_WEIGHTS = (0.2, 0.2, 0.3, 1.0)  # of the results of the network in the loss
 _SMOOTHING = 20  # pixels; it keeps the IoU of an absent object differentiable
 
@@ -94,7 +94,7 @@ def _draw_losses(
         there = list(range(len(drawn.frames)))[:: rng.choice([-1, 1])]
         back_and_forth = 2 * (there[-2:3:-1] + there[5:])  # Long sweeps show how errors accumulate.
         indices = there[rng.integers(3) :] + back_and_forth[: rng.choice([0, 0, 0, 7, 21])]
-        keys = [indices[0], *rng.choice(there, rng.integers(2))]
+        keys = [indices[0], *rng.choice(there, rng.choice([0, 0, 0, 1]))]
         example = choose_objects(drawn, keys, rng)
         if example is None:
             continue
@@ -106,25 +106,9 @@ def _draw_losses(
         is_background = (torch.arange(example.truths[0].shape[1]) == 0) & bool(rng.random() < 0.9)
         if rng.random() < 0.2:
             yield _completion_loss(network, *keyframes[0], example.truths[keys[0]], is_background, rng)
-        labels = keyframes[0][1]
-        if len(keys) > 1 and rng.random() < 0.45:
-            labels, is_lost = _lose_object(labels, keyframes[1][1], rng)
-            keyframes[0] = keyframes[0][0], labels * ~is_lost[:, None]
         memory = Memory(keyframes, is_background, interval=int(rng.integers(2, 5)))
-        for step in _sweep(network, example, indices, labels, memory):
+        for step in _sweep(network, example, indices, keyframes[0][1], memory):
             yield _compute_loss(*step)
-
-
-def _lose_object(labels: Tensor, elsewhere: Tensor, rng: np.random.Generator) -> tuple[Tensor, Tensor]:
-    """Take an object for background, as after an occlusion, so that it must be found from labels `elsewhere`.
-
-    Returns the new labels (R, C), and True for the regions of that object.
-    """
-    label = int(rng.choice(elsewhere.argmax(dim=1).unique().numpy()[1:].tolist() or [1]))
-    remaining = labels.clone()
-    remaining[:, 0] += labels[:, label]
-    remaining[:, label] = 0
-    return remaining, labels[:, label] > 0.5
 
 
 def _sweep(

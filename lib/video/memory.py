@@ -66,7 +66,11 @@ class Memory:
         """Take note of the result of a step."""
         self._n_steps += 1
         if self._n_steps % self._interval == 0:
-            self._recent.append(sample_regions(regions, probabilities, _RECENT_FACTOR))
+            self.keep(regions, probabilities)
+
+    def keep(self, regions: Regions, probabilities: Tensor) -> None:
+        """Keep a sample of a frame among the recent ones, of which the oldest is dropped."""
+        self._recent.append(sample_regions(regions, probabilities, _RECENT_FACTOR))
 
     def references(self) -> References:
         """Return the references for the next step."""

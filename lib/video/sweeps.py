@@ -102,7 +102,10 @@ class Sweeper:
         keyframes = {idx: labels} | {other: given[other].toarray() for other in others[:_N_OTHER_KEYFRAMES]}
         direction = 1 if last >= idx else -1
         labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in keyframes.items()]
-        return Memory(labeled, self._is_background)
+        memory = Memory(labeled, self._is_background)
+        for other in labeled[1:]:  # The network hesitates to revive an object that no recent frame shows.
+            memory.keep(*other)
+        return memory
 
     def _regions(self, idx: int, direction: int) -> Regions:
         regions = Regions.from_frame(self._frames[idx], self._n_embedding)
