@@ -5,15 +5,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
-from PIL import Image, ImageColor, ImageDraw
+from PIL import Image, ImageDraw
 from scipy.ndimage import label, maximum_filter, minimum_filter
 
 from demo.clicks import BACKGROUND, CUT_OUT, FOCUS, NOT_THIS, Click, Marks, View
+from lib.outputs.drawing import label_colors
 from lib.outputs.fonts import find_font
 from lib.superpixels import Superpixels
 
-# Steps of the golden angle never repeat a hue, and keep consecutive ones far apart. The first hue is blue.
-_FIRST_HUE, _HUE_STEP = 200, 137.5  # degrees
 _CLICK_COLORS = {CUT_OUT: "#00c853", NOT_THIS: "#d50000", FOCUS: "#2962ff"}
 _OPACITY = 0.45  # The image stays visible under the color of an object.
 # These sizes are in pixels of the visualization, which a phone shows at a third of its width.
@@ -41,8 +40,8 @@ def draw_objects(image_rgb: np.ndarray, objects: np.ndarray, marks: Marks, view:
     window = 2 * _OUTLINE_WIDTH - 1
     is_outline = maximum_filter(labels, window) != minimum_filter(labels, window)
     opacity = np.where(is_outline, 1, _OPACITY) * (labels != BACKGROUND)
-    palette = [f"hsv({(_FIRST_HUE + _HUE_STEP * idx) % 360}, 75%, 100%)" for idx in range(len(marks.names))]
-    colors = Image.fromarray(np.array([ImageColor.getrgb(color) for color in palette], np.uint8)[labels])
+    palette = label_colors(np.arange(len(marks.names) + 1)).astype(np.uint8)  # as in the overlay of a video
+    colors = Image.fromarray(palette[labels])
     shown = resize_view(image_rgb, view)
     shown.paste(colors, mask=Image.fromarray(np.uint8(255 * opacity)))
     if marks.name in marks.names:  # The names of all objects would hide small neighbors.
@@ -50,11 +49,11 @@ def draw_objects(image_rgb: np.ndarray, objects: np.ndarray, marks: Marks, view:
         text = unicodedata.normalize("NFC", marks.name)  # Pillow may misplace separate accents.
         if find_font(text, _FONT_SIZE) is None:  # The page lists the names in the same order.
             text = f"#{number + 1}"
-        _draw_name(shown, text, labels == number, palette[number])
+        _draw_name(shown, text, labels == number, tuple(palette[number].tolist()))
     return shown
 
 
-def _draw_name(shown: Image.Image, name: str, mask: np.ndarray, color: str) -> None:
+def _draw_name(shown: Image.Image, name: str, mask: np.ndarray, color: tuple[int, ...]) -> None:
     """Draw a name above the largest component of a mask."""
     if not mask.any():
         return

@@ -6,6 +6,7 @@
     const IMAGES = ".source img, .result img";
     const FIELDS = "#set_mode, #choose, #rename";
     const SHORTCUTS = { n: "new_object", z: "undo" };
+    const FRAME_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
 
     // The events that Gradio has yet to send, by the ID of their widget.
     const pending = { mark: [], new_object: [], undo: [], clear: [], zoom_out: [] };
@@ -59,6 +60,15 @@
         sendClick(event, true);
     }
 
+    // The arrow keys change the frame of a video, unless they belong to another slider or to the player.
+    function handleArrow(event) {
+        const slider = document.querySelector("#frame input[type=range]");
+        if (!slider || event.target.matches("input[type=range], video") || event.altKey || event.metaKey) return;
+        event.preventDefault();
+        slider.stepUp(FRAME_STEPS[event.key]);
+        slider.dispatchEvent(new Event("input", { bubbles: true }));
+    }
+
     function handleKey(event) {
         const { target } = event;
         if (target.matches("textarea, input[type=text], input[type=number]") && !target.readOnly) {
@@ -66,6 +76,7 @@
             if (event.key === "Enter" && !event.isComposing && target.closest("#rename")) target.blur();
             return;
         }
+        if (Object.hasOwn(FRAME_STEPS, event.key)) return handleArrow(event);
         // On a keyboard without Latin letters, the position of the key counts.
         const isLatin = /^[\x00-\x7f]+$/.test(event.key);
         const letter = (isLatin ? event.key : event.code.replace("Key", "")).toLowerCase();

@@ -1,23 +1,32 @@
 """The widgets of the demo page."""
 
+from pathlib import Path
 from typing import Any
 
 from demo.clicks import CUT_OUT, MODES, Marks
 from demo.commands import COLORS
 from demo.downloads import OVERLAY, SUPERPIXELS
 from demo.notices import HOLES_LABEL
+from demo.videos import MAX_FRAMES
 from demo.visitor import Visitor
 from lib.cli import REPO_ROOT
 
 RGB, DEPTH, FLOW = INPUTS = ("RGB", "RGB + depth", "RGB + flow")
 CAT, *CLIP = [str(REPO_ROOT / "demo" / name) for name in ("cat.jpg", "clip/00000.jpg", "clip/00001.jpg")]
-EXAMPLES = {"Cat": [CAT, None, RGB], "Moving gravel": [*CLIP, FLOW]}  # The image, second file and input.
+HORSE = str(REPO_ROOT / "demo/horse.mp4")
+EXAMPLES = {  # The image, the second file, the input and the video.
+    "Cat": [CAT, None, RGB, None],
+    "Moving gravel": [*CLIP, FLOW, None],
+    "Camouflaged horse (video)": [None, None, RGB, HORSE],
+}
 LIFETIME = 3600  # seconds until uploads, results and the state of a visitor are deleted.
 
 # `events.js` only maps clicks correctly if the visualization is not enlarged beyond its 1000 pixels.
 STYLE = """
 .result img { max-width: 1000px; max-height: clamp(360px, 100vh - 245px, 1000px); }
+.column:has(> .row #frame) .result img { max-height: clamp(300px, 100vh - 320px, 1000px); }
 .result img { margin: auto; }
+#progress { min-height: 100px; }
 .result img, .source img { cursor: crosshair; }
 .upload .icon-wrap { display: none; }
 .upload .wrap { font-size: 13px; }
@@ -30,13 +39,17 @@ _TITLE = """## Superpixels and interactive segmentation
 Click an object to select it. A right click or a Shift-click is negative, and removes an area. \
 **N** starts a new object, and **Z** undoes. Zoom in on small objects. \
 A focus click gives an area more superpixels. Changed settings apply from the next object on."""
+_VIDEO_TITLE = """## Superpixels and interactive segmentation
+Click an object to select it, and press **Propagate**. To correct a mask, choose its frame and its object, \
+click, and propagate again. A right click or a Shift-click is negative, and removes an area. \
+**N** starts a new object, **Z** undoes, and the **arrow keys** change the frame."""
 _TRAINING = """Label every object in an image, because training treats the rest as background. \
 Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
 
 `python train_base_model.py --data_root data --recipe adapt --out_dir log_data`
 
 To use the adapted model here, upload `log_data/best_model.pth` under *Model and settings*."""
-_TRAINING_WITH_FLOW = """This page cannot open a video, so first write its frames to `videos/images/clip`:
+_TRAINING_WITH_FLOW = """First write the frames of your video to `videos/images/clip`:
 
 `python extract_frames.py clip.mp4`
 
@@ -54,38 +67,74 @@ def describe_training(channels: str) -> str:
 
 
 class Widgets:
-    """Create all widgets, inside a `gradio.Blocks`. `gr` is the Gradio module."""
+    """Create all widgets, inside a `gradio.Blocks`.
 
-    def __init__(self, gr: Any) -> None:
-        gr.set_static_paths([CAT, *CLIP])  # The examples are served without copies.
-        self.visitor = gr.State(Visitor(), time_to_live=LIFETIME)
+    `gr` is the Gradio module. The page starts with `video`, or else with the first example.
+    """
+
+    def __init__(self, gr: Any, video: Path | None, max_frame_megapixels: float) -> None:
+        self.max_frame_megapixels, self._update = max_frame_megapixels, gr.update
+        first_video = None if video is None else str(video.absolute())
+        gr.set_static_paths([CAT, *CLIP, HORSE, *filter(None, [first_video])])  # These are not copied.
+        self.visitor = gr.State(Visitor(), time_to_live=LIFETIME, delete_callback=Visitor.close_video)
         self.revision = gr.State(0)  # A change of this number redraws the result.
         # `events.js` finds widgets by their IDs. It fills in `event`, and presses `mark` to send a click.
         self.event = gr.JSON(visible=False)
         self.mark = gr.Button(visible="hidden", elem_id="mark")
-        gr.Markdown(_TITLE)
+        self.title = gr.Markdown(_TITLE)
         with gr.Row():
             with gr.Column(scale=1, min_width=250):
-                self._add_inputs(gr)
+                self._add_inputs(gr, first_video)
             with gr.Column(scale=3, min_width=300):
                 self._add_canvas(gr)
             with gr.Column(scale=1, min_width=250):
                 self._add_outputs(gr)
-        self.uploads = self.image, self.second, self.weights
+        self.uploads = self.image, self.video, self.second, self.weights
+        self.for_images = [self.second, self.channels, self.has_holes, self.kind, self.style, self.advice]
+        self.for_videos = [self.timeline, self.keyframes, self.player]
 
-    def _add_inputs(self, gr: Any) -> None:
-        self.image = gr.Image(CAT, label="Image", height=190, elem_classes="source")
-        self.second = gr.File(label="Depth map or next frame (optional)", height=110, elem_classes="upload")
+    def choose_layout(self, video: dict | None) -> dict[Any, Any]:
+        """Return the changes that show the widgets for a video, or those for an image."""
+        changes = {widget: self._update(visible=video is None) for widget in self.for_images}
+        if video is not None:  # Its widgets appear when there is something to show.
+            return changes | {self.title: _VIDEO_TITLE}
+        return (
+            changes
+            | {widget: self._update(visible=False) for widget in self.for_videos}
+            | {self.title: _TITLE}
+        )
+
+    def _add_inputs(self, gr: Any, video: str | None) -> None:
+        self.image = gr.Image(None if video else CAT, label="Image", height=190, elem_classes="source")
+        label = f"Video (max. {MAX_FRAMES} frames, {self.max_frame_megapixels:g} MP)"
+        self.video = gr.File(video, label=label, height=110, elem_classes="upload", elem_id="video")
+        self.player = gr.Video(
+            label="Overlay",
+            interactive=False,
+            autoplay=True,
+            buttons=[],
+            visible=False,
+            height=170,
+            elem_id="player",
+        )
+        examples = gr.Column()  # They need the widgets that follow.
+        self.second = gr.File(
+            label="Depth map or next frame (optional)", height=110, elem_classes="upload", elem_id="second"
+        )
         self.channels = gr.Radio(INPUTS, value=RGB, label="Input", info="Switch to compare with RGB alone.")
         self.count = gr.Slider(10, 2000, 200, step=10, label="Superpixels")
         self.has_holes = gr.Checkbox(False, label=HOLES_LABEL)
-        examples = [self.image, self.second, self.channels]
-        gr.Examples(list(EXAMPLES.values()), examples, example_labels=list(EXAMPLES))
+        with examples:
+            fields = [self.image, self.second, self.channels, self.video]
+            gr.Examples(list(EXAMPLES.values()), fields, example_labels=list(EXAMPLES))
         with gr.Accordion("Model and settings", open=False):
             self.compactness = gr.Slider(0.2, 5, 1, step=0.1, label="Compactness, 1 as trained")
             self.n_iter = gr.Slider(0, 20, 0, step=1, label="Iterations, 0 as trained")
             self.weights = gr.File(
-                label="Your own checkpoint (.pth, .safetensors)", height=110, elem_classes="upload"
+                label="Your own checkpoint (.pth, .safetensors)",
+                height=110,
+                elem_classes="upload",
+                elem_id="weights",
             )
 
     def _add_canvas(self, gr: Any) -> None:
@@ -97,6 +146,10 @@ class Widgets:
             self.zoom_out = gr.Button("Zoom out", size="md", min_width=120, elem_id="zoom_out")
         # Without buttons and a label, nothing lies over the image that could take a click.
         self.picture = gr.Image(show_label=False, interactive=False, buttons=[], elem_classes="result")
+        with gr.Row(visible=False, equal_height=True) as self.timeline:
+            self.frame = gr.Slider(0, 1, 0, step=1, label="Frame", buttons=[], scale=4, elem_id="frame")
+            self.propagate = gr.Button("Propagate", variant="primary", min_width=120)
+            self.cancel = gr.Button("Cancel", variant="stop", min_width=120, visible=False)
 
     def _add_outputs(self, gr: Any) -> None:
         name = Marks().name
@@ -105,6 +158,8 @@ class Widgets:
             name, label="Name", info='"cat 1" and "cat 2" share a category.', max_lines=1, elem_id="rename"
         )
         self.kind = gr.Dropdown(list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False)
+        self.keyframes = gr.Radio([], label="Annotated frames", visible=False, elem_id="keyframes")
+        self.progress = gr.HTML(visible=False, elem_id="progress")
         self.download = gr.DownloadButton("Download", variant="primary", size="md", interactive=False)
         self.text = gr.Textbox(label="Result", interactive=False)
         self.warning = gr.Textbox(label="Warning", interactive=False, visible=False, elem_classes="warning")
@@ -115,10 +170,10 @@ class Widgets:
             interactive=False,
             elem_classes="command",
         )
-        with gr.Accordion("Superpixel overlay", open=False):
+        with gr.Accordion("Superpixel overlay", open=False) as self.style:
             self.level = gr.Slider(1, 200, 200, step=1, label="Merge down to")
             self.overlay = gr.Radio(_OVERLAYS, value="boundaries", label="Style")
             self.color = gr.Radio(COLORS, value=COLORS[0], label="Boundary color")
             self.width = gr.Slider(0, 10, 0, step=1, label="Boundary width, 0 for automatic")
-        with gr.Accordion("Train on your objects", open=False):
+        with gr.Accordion("Train on your objects", open=False) as self.advice:
             self.training = gr.Markdown(describe_training(RGB))

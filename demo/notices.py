@@ -2,6 +2,7 @@
 
 import logging
 import re
+import shlex
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -40,17 +41,21 @@ def collect_warnings() -> Iterator[list[str]]:
 
 
 def reject_videos(*paths: str | None) -> None:
-    """Raise `InputError` if one of the inputs is a video file, which the demo cannot open."""
+    """Raise `InputError` if a video file is given instead of an image."""
     for path in map(Path, filter(None, paths)):
         if path.suffix.lower() in lib.VIDEO_SUFFIXES:
-            from lib.files.reading import advise_extraction
+            command = shlex.join(["python", "demo_app.py", "--video", str(path)])
+            raise InputError(f"{path.name} is a video; upload it in the field Video, or run {command}")
 
-            advice = "then open a frame, with the one after it as the next frame"
-            raise InputError(f"{advise_extraction(path)}; {advice}")
+
+def hide_uploads(message: str, folder: Path) -> str:
+    """Return a message that names uploads without their location in the server's `folder`."""
+    return re.sub(rf"{re.escape(str(folder))}[/\\]\w+[/\\]", "", message)
 
 
 def reword_for_page(message: str) -> str:
     """Return a message of the library without backquotes, and with the page's control for holes."""
     message = re.sub(r"(set|give) `extra_missing`( to)? 0(?!\.?\d)", f'check "{HOLES_LABEL}"', message)
     message = message.replace("set `value_range`", "use ssn-superpixels --value_range")  # The page lacks it.
+    message = re.sub(r"use --single_shot.*", "add --single_shot to the equivalent command", message)
     return re.sub(r"^`(\w+)` ", r"\1: ", message).replace("`", "")

@@ -1,4 +1,4 @@
-"""The event handlers of the demo page."""
+"""The event handlers of the demo page for an image."""
 
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import lib
-from demo.clicks import Marks, View, add_click
+from demo.clicks import Click, Marks, View, add_click
 from demo.commands import build_command
 from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
 from demo.layout import DEPTH, FLOW, RGB, Widgets
-from demo.notices import reject_videos, reword_for_page
+from demo.notices import hide_uploads, reject_videos, reword_for_page
 from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
 from demo.settings import SecondFile, Settings
 from demo.visitor import Edit
@@ -20,8 +20,10 @@ from lib.runtime.errors import InputError
 
 if TYPE_CHECKING:
     import numpy as np
+    from PIL import Image
 
 Values = dict[Any, Any]  # The values of widgets by widget, as Gradio passes them in and out.
+EXPECTED_ERRORS = InputError, MemoryError, RuntimeError  # PyTorch reports a lack of memory as RuntimeError.
 
 
 class Page:
@@ -34,7 +36,8 @@ class Page:
     def __init__(self, gr: Any, widgets: Widgets, args: Namespace, folder: Path, temporary: set[str]) -> None:
         self.gr, self.widgets, self.folder = gr, widgets, folder
         self.temporary = temporary  # Gradio deletes these files after their lifetime.
-        self.segment = RecentSuperpixels(lib.resolve_device(args.device), folder)
+        self.device = lib.resolve_device(args.device)
+        self.segment = RecentSuperpixels(self.device, folder)
         self.find_objects = RecentObjects(self.segment)
         base, composite = str(args.base_model_weights), str(args.comp_model_weights)
         lib.load_model(base)  # A wrong checkpoint is reported before the server starts.
@@ -44,8 +47,8 @@ class Page:
 
     def edit(self, values: Values, edit: Edit) -> Values:
         """Apply an edit to the marks of a visitor, and update the widgets whose state has changed."""
-        widgets, visitor, upload = self.widgets, values[self.widgets.visitor], values[self.widgets.image]
-        before = visitor.marks
+        widgets, visitor = self.widgets, values[self.widgets.visitor]
+        before, upload = visitor.marks, values[widgets.video] or values[widgets.image]
         visitor.choose_download(values[widgets.kind])
         event = values[widgets.event]
         visitor.apply(edit, upload and upload["path"], event and event["order"])
@@ -76,7 +79,7 @@ class Page:
         if not is_segmented or (is_on_result and picture is None):
             return self.edit(values, lambda marks: marks)
         if is_on_result:  # The visualization on the screen may be older than the last zoom.
-            view = View(*map(int, Path(picture["path"]).stem.split("_")))
+            view, _ = locate_picture(picture)
             x, y = view.from_shown(x, y)
         else:
             view = View(0, 0, *lib.read_image_shape(Path(upload["path"])))
@@ -105,11 +108,17 @@ class Page:
             if not is_same_count:
                 yield {widgets.level: self.gr.update(maximum=settings.n_spixels, value=settings.n_spixels)}
             visitor.shown = settings
-            visitor.typed_paths |= self._typed_paths(values, settings)
+            visitor.typed_paths |= self._typed_paths(values, settings.image, settings.weights)
             yield self._show(values, settings, marks, output, regions) | self._show_warnings(warnings)
-        except (InputError, MemoryError, RuntimeError) as error:  # PyTorch reports no memory as RuntimeError.
-            reason = reword_for_page(str(error))
-            yield self._show_message(reason or "The server ran out of memory.", keeps_picture=False)
+        except EXPECTED_ERRORS as error:
+            yield self._show_message(self._explain(error), keeps_picture=False)
+
+    def _explain(self, error: Exception) -> str:
+        return reword_for_page(hide_uploads(str(error), self.folder)) or "The server ran out of memory."
+
+    def _show_download(self, file: Path) -> Values:
+        button = self.gr.update(label=f"Download {file.name}", value=file, interactive=True)
+        return {self.widgets.download: button}
 
     def _show_message(self, text: str, *, keeps_picture: bool) -> Values:
         """Return a message instead of a result, with the download disabled."""
@@ -140,10 +149,9 @@ class Page:
             notes.append(values[widgets.channels])
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
-        return {
+        return self._show_download(file) | {
             widgets.picture: picture,
             widgets.text: ", ".join([*notes, *marks.names]),
-            widgets.download: self.gr.update(label=f"Download {file.name}", value=file, interactive=True),
             widgets.command: build_command(settings, marks, output, file.name, typed),
         }
 
@@ -151,7 +159,7 @@ class Page:
         """Validate the widgets that determine the superpixels."""
         widgets = self.widgets
         if marks.file is None:
-            raise InputError("Upload an image.")
+            raise InputError("Upload an image or a video.")
         channels, second = read_field(widgets.channels, values), None
         if channels != RGB:
             if values[widgets.second] is None:
@@ -160,10 +168,20 @@ class Page:
             missing = 0 if channels == DEPTH and values[widgets.has_holes] else None
             second = SecondFile(values[widgets.second]["path"], channels == FLOW, missing)
         reject_videos(*(Path(path).name for path in (marks.file, second and second.path) if path))
-        weights = values[widgets.weights]["path"] if values[widgets.weights] else self.weights[channels]
+        return self._read_model_settings(values, marks.file, channels)._replace(
+            second=second, focus=marks.focus
+        )
+
+    def _read_model_settings(self, values: Values, image: str, channels: str) -> Settings:
+        """Validate the settings that images and frames have in common."""
+        widgets, weights = self.widgets, self._read_weights(values, channels)
         count, compactness = read_field(widgets.count, values), read_field(widgets.compactness, values)
         n_iter = read_field(widgets.n_iter, values) or None
-        return Settings(marks.file, second, weights, count, compactness, n_iter, marks.focus)
+        return Settings(image, None, weights, count, compactness, n_iter, focus=())
+
+    def _read_weights(self, values: Values, channels: str) -> str:
+        upload = values[self.widgets.weights]
+        return upload["path"] if upload else self.weights[channels]
 
     def _read_output(self, values: Values, marks: Marks, settings: Settings, *, keeps_level: bool) -> Output:
         """Validate the widgets that choose the visualization and the download."""
@@ -175,9 +193,9 @@ class Page:
         width = read_field(widgets.width, values) or None
         return Output(kind, level, overlay, color, width, Path(settings.weights).name)
 
-    def _typed_paths(self, values: Values, settings: Settings) -> dict[str, str]:
+    def _typed_paths(self, values: Values, opened: str, weights: str) -> dict[str, str]:
         """Return the path of each input for a command in the repository, where the user has the uploads."""
-        typed = {settings.weights: path_in_repository(settings.weights)}
+        typed = {weights: path_in_repository(weights)}
         for upload in filter(None, (values[widget] for widget in self.widgets.uploads)):
             path = Path(upload["path"])
             if not path.is_relative_to(self.folder):
@@ -186,7 +204,7 @@ class Page:
             # Gradio stores an upload without characters such as "!", which its annotations need.
             name = Path(upload.get("orig_name") or "").name.replace("\0", "") or path.name
             name = f"./{name}" if name.startswith("-") else name
-            if str(path) != settings.image and name == typed[settings.image]:
+            if str(path) != opened and name == typed.get(opened):
                 name = f"second/{Path(name).name}"
             typed[upload["path"]] = name
         return typed
@@ -196,7 +214,7 @@ def present(
     regions: Any, objects: "np.ndarray | None", marks: Marks, output: Output, image_name: str, folder: Path
 ) -> tuple[Path, Path]:
     """Write the visualization and the download. Both show the objects if there are any, else superpixels."""
-    from demo.drawing import as_segmented, draw_clicks, draw_objects, resize_view
+    from demo.drawing import as_segmented, draw_objects, resize_view
 
     view = marks.zoom or View(0, 0, *regions.labels.shape)
     scaled = as_segmented(regions)
@@ -206,10 +224,26 @@ def present(
     else:
         file = write_objects(regions, objects, marks.names, image_name, output.kind, folder=folder)
         shown = draw_objects(scaled.image_rgb, objects, marks, view)
-    draw_clicks(shown, marks.clicks, view)
-    picture = file.with_name(f"{'_'.join(map(str, view))}.jpg")  # A click finds its view in this name.
+    return save_picture(shown, marks.clicks, view, file.parent), file
+
+
+def save_picture(
+    shown: "Image.Image", clicks: Sequence[Click], view: View, folder: Path, frame: int | None = None
+) -> Path:
+    """Write a visualization with its clicks. Its name tells a later click what was on the screen."""
+    from demo.drawing import draw_clicks
+
+    draw_clicks(shown, clicks, view)
+    numbers = view if frame is None else (*view, frame)
+    picture = folder / f"{'_'.join(map(str, numbers))}.jpg"
     shown.save(picture, quality=95, subsampling=0)
-    return picture, file
+    return picture
+
+
+def locate_picture(picture: dict) -> tuple[View, int | None]:
+    """Return the view of a file of `save_picture`, and its frame if it shows a video."""
+    top, left, height, width, *frame = map(int, Path(picture["path"]).stem.split("_"))
+    return View(top, left, height, width), frame[0] if frame else None
 
 
 def read_field(field: Any, values: Values, highest: float | None = None) -> Any:

@@ -8,10 +8,14 @@ from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 from demo.clicks import Marks
 from demo.layout import LIFETIME, RGB, STYLE, Widgets, describe_training
-from demo.page import Page, Values
+from demo.page import Values
+from demo.video_page import VideoPage
+from demo.videos import MAX_FRAME_MEGAPIXELS, open_within_limits
+from demo.visitor import Visitor
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
 from lib.runtime.signals import stop_flag
@@ -23,25 +27,31 @@ OFFLINE["GRADIO_RUN_HISTORY"] = "False"  # The history offers to store results o
 # The content security policy: a visitor's browser may only load files of this page.
 OWN_FILES = b"default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:"
 EVENTS = Path(__file__).with_name("events.js")
-# A depth map or a next frame belongs to one image. The browser removes it as soon as the image is replaced.
-CLEAR_SECOND_FILE = f"() => [null, {RGB!r}]"
+# A depth map or a next frame belongs to one image, and either an image or a video is open. The browser
+# removes the other files as soon as one is uploaded.
+CLEAR_OTHER_FILES = f"() => [null, null, {RGB!r}]"
 
 
 def build_app(args: Namespace, folder: Path) -> Any:
     """Return the page as a `gradio.Blocks`. Uploads and results stay in `folder` for an hour."""
+    max_frame_megapixels = min(args.max_megapixels, MAX_FRAME_MEGAPIXELS)
+    if args.video:  # An unusable video is reported before the server starts.
+        open_within_limits(args.video, max_frame_megapixels)
     os.environ |= {**OFFLINE, "GRADIO_TEMP_DIR": str(folder)}
     gr: Any = need("gradio", "the page needs Gradio: pip install gradio")
     with gr.Blocks(title="Superpixels", fill_width=True, delete_cache=(600, LIFETIME)) as app:
-        widgets = Widgets(gr)
-        page = Page(gr, widgets, args, folder, app.upload_file_set)
+        widgets = Widgets(gr, args.video, max_frame_megapixels)
+        page = VideoPage(gr, widgets, args, folder, app.upload_file_set)
         app.load(None, js=EVENTS.read_text(encoding="utf-8"))
         connect_edits(gr, widgets, page)
-        # An example brings its own second file, and does not trigger `input`.
-        widgets.image.input(None, None, [widgets.second, widgets.channels], js=CLEAR_SECOND_FILE)
+        connect_video(gr, app, widgets)
+        # An example sets all files itself, and triggers neither of these events.
+        for trigger, other in (widgets.image.input, widgets.video), (widgets.video.upload, widgets.image):
+            trigger(None, None, [other, widgets.second, widgets.channels], js=CLEAR_OTHER_FILES)
         widgets.second.change(page.choose_input, widgets.second, widgets.channels, preprocess=False)
         widgets.channels.change(describe_training, widgets.channels, widgets.training, show_progress="hidden")
         settings = [*widgets.uploads, widgets.channels, widgets.has_holes, widgets.count]
-        settings += [widgets.compactness, widgets.n_iter]
+        settings += [widgets.compactness, widgets.n_iter, widgets.frame]
         style = [widgets.kind, widgets.level, widgets.overlay, widgets.color, widgets.width]
         gr.on(
             [
@@ -59,6 +69,8 @@ def build_app(args: Namespace, folder: Path) -> Any:
                 widgets.download,
                 widgets.command,
                 widgets.warning,
+                widgets.frame,
+                *widgets.for_videos,
             ],
             preprocess=False,
             trigger_mode="always_last",
@@ -67,29 +79,31 @@ def build_app(args: Namespace, folder: Path) -> Any:
     return app
 
 
-def connect_edits(gr: Any, widgets: Widgets, page: Page) -> None:
+def connect_edits(gr: Any, widgets: Widgets, page: VideoPage) -> None:
     """Connect the clicks, buttons and fields that edit the marks of a visitor."""
     inputs = [widgets.event, widgets.visitor, widgets.revision, widgets.image, widgets.picture, widgets.kind]
-    inputs += [widgets.mode, widgets.current, widgets.name]
+    inputs += [widgets.mode, widgets.current, widgets.name, widgets.video]
     outputs = [widgets.visitor, widgets.revision, widgets.kind, widgets.mode, widgets.current, widgets.name]
+    outputs += [widgets.frame, widgets.propagate, widgets.cancel, widgets.progress]
     # By default, Gradio drops an event while an earlier one is pending. Edits share one queue instead.
     options = {"trigger_mode": "multiple", "concurrency_id": "edits", "concurrency_limit": 1}
     options |= {"preprocess": False, "show_progress": "hidden"}
 
-    def listen(name: str, trigger: Any, handler: Callable[[Values], Values]) -> None:
+    def listen(name: str, trigger: Any, handler: Callable[[Values], Values]) -> Any:
         """Call a handler with the event that `events.js` has recorded for the widget with the ID `name`."""
 
         def handle(*given: Any) -> Values:
             return handler(dict(zip(inputs, given, strict=True)))
 
         fill_in_event = f"(_, ...values) => [window.takeEvent?.({name!r}), ...values]"
-        trigger(handle, inputs, outputs, api_name=name, js=fill_in_event, **options)
+        return trigger(handle, inputs, outputs, api_name=name, js=fill_in_event, **options)
 
     def connect(name: str, trigger: Any, edit: Callable[[Marks, Values], Marks]) -> None:
         listen(name, trigger, lambda values: page.edit(values, lambda marks: edit(marks, values)))
 
     listen("mark", widgets.mark.click, page.mark)
     connect("open_image", widgets.image.change, lambda marks, _: marks)
+    connect("open_video", widgets.video.change, lambda marks, _: marks)
     connect("new_object", widgets.new_object.click, lambda marks, _: marks.new_object())
     connect("undo", widgets.undo.click, lambda marks, _: marks.undo())
     connect("clear", widgets.clear.click, lambda marks, _: marks.clear())
@@ -99,6 +113,36 @@ def connect_edits(gr: Any, widgets: Widgets, page: Page) -> None:
         "choose", widgets.current.input, lambda marks, values: marks._replace(name=values[widgets.current])
     )
     connect("rename", widgets.name.blur, lambda marks, values: marks.rename(values[widgets.name]))
+
+    def propagate(values: Values, progress: Any = gr.Progress()) -> None:  # noqa: B008, as Gradio requires
+        page.propagate(values, lambda stage, *counts: progress(counts, stage, unit="frames"))
+
+    # The propagation starts after the earlier edits. It has its own queue, so that clicks do not wait for it.
+    started = listen("start_propagation", widgets.propagate.click, page.start_propagation)
+    needed = {widgets.visitor, widgets.video, widgets.weights}
+    ended = started.then(propagate, needed, widgets.progress, preprocess=False)
+    listen("finish_propagation", ended.then, page.finish_propagation)
+    widgets.cancel.click(page.cancel_propagation, needed, preprocess=False)
+
+
+def connect_video(gr: Any, app: Any, widgets: Widgets) -> None:
+    """Show the widgets for a video while one is open, and close the video when its visitor leaves."""
+    changed = [widgets.title, *widgets.for_images, *widgets.for_videos]
+    options = {"preprocess": False, "show_progress": "hidden", "trigger_mode": "always_last"}
+    gr.on([app.load, widgets.video.change], widgets.choose_layout, widgets.video, changed, **options)
+    widgets.keyframes.input(None, widgets.keyframes, widgets.frame, js="(frame) => frame")
+    # Gradio keeps the state of a closed page for another hour, and does not pass it to `unload`.
+    visitors: WeakValueDictionary[str, Visitor] = WeakValueDictionary()
+
+    def arrive(visitor: Visitor, request: gr.Request) -> None:
+        visitors[request.session_hash] = visitor
+
+    def leave(request: gr.Request) -> None:
+        if visitor := visitors.get(request.session_hash):
+            visitor.close_video()
+
+    gr.on([app.load, widgets.video.change], arrive, widgets.visitor, api_visibility="private")
+    app.unload(leave)
 
 
 def restrict_to_own_files(app: Any) -> Any:
@@ -125,7 +169,7 @@ def serve(args: Namespace) -> None:
     Image.MAX_IMAGE_PIXELS = int(args.max_megapixels * 5e5)  # Pillow rejects images of twice this size.
     tiff.max_pixels = args.max_megapixels * 1e6
     if args.host not in ("127.0.0.1", "localhost", "::1"):
-        logging.warning("--host %s: anyone on the network can open this page and upload images", args.host)
+        logging.warning("--host %s: anyone on the network can open this page and upload files", args.host)
     with tempfile.TemporaryDirectory(prefix="superpixels_page_", ignore_cleanup_errors=True) as folder:
         app = build_app(args, Path(folder).resolve())
         from starlette.middleware import Middleware  # It is installed with Gradio.

@@ -21,3 +21,4 @@ class Settings(NamedTuple):
     compactness: float
     n_iter: int | None
     focus: tuple[tuple[int, int], ...]  # Points (x, y) on objects that get more superpixels.
+    is_frame: bool = False  # True if the image lies among the frames of its video, which give its flow.

@@ -4,6 +4,7 @@ from bisect import bisect
 from collections.abc import Callable
 from typing import NamedTuple
 
+from demo.annotated_video import AnnotatedVideo
 from demo.clicks import FOCUS, Marks
 from demo.downloads import CUTOUT, OVERLAY, SUPERPIXELS
 from demo.settings import Settings
@@ -34,12 +35,15 @@ class Visitor:
         The settings of the superpixels on the screen.
     typed_paths : dict
         The path of each input in a command. An object may need an upload that has since been replaced.
+    video : AnnotatedVideo or None
+        The open video.
     """
 
     def __init__(self) -> None:
         self.marks = Marks()
         self.shown: Settings | None = None
         self.typed_paths: dict[str, str] = {}
+        self.video: AnnotatedVideo | None = None
         self._object_kind, self._superpixel_kind = CUTOUT, OVERLAY
         self._events: list[_Event] = []
 
@@ -49,6 +53,12 @@ class Visitor:
         shows_objects = bool(self.marks.names) and self.marks.clicks[-1].kind != FOCUS
         return self._object_kind if shows_objects else self._superpixel_kind
 
+    def close_video(self) -> None:
+        """Stop the propagation, if one is running, and free the graph and the files of the video."""
+        video, self.video = self.video, None
+        if video is not None:
+            video.is_cancelled = True
+
     def choose_download(self, kind: str) -> None:
         """Remember a kind of download for later clicks and images."""
         if kind in SUPERPIXELS:
@@ -57,7 +67,7 @@ class Visitor:
             self._object_kind = kind
 
     def apply(self, edit: Edit, file: str | None, order: int | None = None) -> None:
-        """Apply an edit that was made while the image `file` was open. Without an `order`, it comes last."""
+        """Apply an edit that was made while `file` was open. Without an `order`, it comes last."""
         orders = [event.order for event in self._events]
         order = max(orders, default=0) if order is None else order
         position = bisect(orders, order)

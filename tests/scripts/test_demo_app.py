@@ -7,6 +7,8 @@ import signal
 import socket
 import subprocess
 import sys
+import time
+import zipfile
 
 import numpy as np
 import pytest
@@ -14,8 +16,9 @@ from PIL import Image
 
 from demo.commands import NO_COMMAND
 from demo.notices import HOLES_LABEL
-from helpers import make_quadrants, write_geotiff
+from helpers import make_quadrants, write_geotiff, write_video
 from lib import FolderDataset, cli
+from scenes import make_two_disks
 from ssn_superpixels import Segmenter, shipped_weights
 
 os.environ["HF_HUB_OFFLINE"] = "1"  # read when the client is imported
@@ -50,7 +53,7 @@ OFFLINE = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _server(tmp_path_factory):
+def server_folder(tmp_path_factory):
     """Serve the page for images of up to 0.2 megapixels; when it is stopped, its files are gone.
 
     It runs as on a host where Gradio would open a public link, and where a proxy is set that does not answer.
@@ -71,7 +74,7 @@ def _server(tmp_path_factory):
     )
     try:
         assert process.stdout.readline() == f"page at {ADDRESS}, Ctrl-C stops it\n"
-        yield
+        yield folder
         process.terminate()
         assert process.wait(60) == 128 + signal.SIGTERM
         assert not list(folder.glob("superpixels_page_*"))
@@ -87,12 +90,12 @@ def ask():
 
     def request(image, second=None, weights=None, *, channels="RGB", count=30, level=30, file="label map"):
         image, second, weights = (p and gradio_client.handle_file(str(p)) for p in (image, second, weights))
-        settings = image, second, channels, count, False, 1, 3, weights
+        settings = image, None, second, channels, count, False, 1, 3, weights, 0
         job = client.submit(
             *settings, f"Superpixels: {file}", level, "boundaries", "yellow", 0, api_name="/update"
         )
         job.result()
-        picture, text, _, download, command, _ = job.outputs()[-1]
+        picture, text, _, download, command, *_ = job.outputs()[-1]
         return picture, text, download["value"], command
 
     return request
@@ -133,11 +136,11 @@ def test_errors_clear_the_result(ask, tmp_path):
     broken.write_text("This is not an image.")
     video = shutil.copy(broken, tmp_path / "clip.mp4")
     for request, reason in (
-        ({"image": None}, "Upload an image."),
+        ({"image": None}, "Upload an image or a video."),
         ({"image": broken}, "broken.jpg is not a readable image"),
         ({"image": large}, "large.png"),
-        ({"image": video}, "python extract_frames.py clip.mp4"),
-        ({"channels": "RGB + flow", "second": video}, "python extract_frames.py clip.mp4"),
+        ({"image": video}, "python demo_app.py --video clip.mp4"),
+        ({"channels": "RGB + flow", "second": video}, "python demo_app.py --video clip.mp4"),
         ({"channels": "RGB + flow"}, "Upload the next frame as the second file"),
         ({"channels": "RGB + flow", "second": cli.REPO_ROOT / "demo/cat.jpg"}, "The next frame has 451x300"),
         ({"channels": "RGB + depth", "second": broken}, "broken.jpg"),
@@ -213,6 +216,22 @@ class Browser:
         box = self.picture.bounding_box()
         self.page.mouse.click(box["x"] + x * box["width"], box["y"] + y * box["height"], button=button)
 
+    def upload_video(self, frames, file):
+        write_video(pytest.importorskip("av"), file, frames, shape=frames.shape[1:3])
+        self.page.locator("#video input[type=file]").set_input_files(file)
+
+    def wait_for_frame(self, frame):
+        self.expect(self.picture).to_have_attribute("src", re.compile(rf"/(\d+_){{4}}{frame}.jpg"))
+        self.expect(self.picture).to_have_js_property("complete", True)
+
+    def download_masks(self, folder):
+        """Unpack the download of a video into a folder, and return its masks (T, H, W)."""
+        with self.page.expect_download() as started:
+            self.button.click()
+        with zipfile.ZipFile(started.value.path()) as archive:
+            archive.extractall(folder)
+        return read_masks(folder / "masks")
+
     def press(self, name):
         self.page.get_by_role("button", name=name, exact=True).click()
 
@@ -228,6 +247,10 @@ class Browser:
             self.button.click()
         started.value.save_as(folder / started.value.suggested_filename)
         return folder / started.value.suggested_filename
+
+
+def read_masks(folder):
+    return np.stack([Image.open(file) for file in sorted(folder.iterdir())])
 
 
 def iou(mask, other):
@@ -352,7 +375,7 @@ def test_finished_objects_stay_when_the_settings_change(page, tmp_path):
     browser.wait_for("200 superpixels, object 1")
     before = np.asarray(Image.open(browser.download("Objects: mask", "--format mask", tmp_path)))
     page.get_by_role("button", name="Model and settings").click()
-    page.locator("input[type=file]").nth(2).set_input_files(shipped_weights("fast"))
+    page.locator("#weights input[type=file]").set_input_files(shipped_weights("fast"))
     page.get_by_label("number input for Superpixels").fill("50")
     browser.wait_for("50 superpixels, object 1")
     browser.click(0.7, 0.5)
@@ -390,7 +413,7 @@ def test_superpixels_with_focus_and_depth(page, tmp_path):
     browser.wait_for_command("--focus (29|30),(45|46) ")
     browser.press("Undo")
     browser.wait_for("50 superpixels")
-    page.locator("input[type=file]").nth(1).set_input_files(tmp_path / "depth.png")
+    page.locator("#second input[type=file]").set_input_files(tmp_path / "depth.png")
     browser.wait_for("50 superpixels, RGB + depth")
     segmenter = Segmenter.from_checkpoint(shipped_weights("small"))
     with_depth = np.load(browser.download("Superpixels: label map", "--extra .*--save_labels", tmp_path))
@@ -407,7 +430,7 @@ def test_depth_and_its_warning_end_with_their_image(page, tmp_path):
     Image.fromarray(depth).save(tmp_path / "depth.png")
     browser, warning, requests = Browser(page, 1366, 768), page.get_by_label("Warning"), []
     browser.upload(make_quadrants()[0], tmp_path / "first.png")
-    page.locator("input[type=file]").nth(1).set_input_files(tmp_path / "depth.png")
+    page.locator("#second input[type=file]").set_input_files(tmp_path / "depth.png")
     browser.expect(warning).to_have_value(re.compile(f'holes.*check "{HOLES_LABEL}"'))
     browser.expect(warning).to_be_in_viewport()
     browser.choose(HOLES_LABEL)
@@ -421,7 +444,7 @@ def test_depth_and_its_warning_end_with_their_image(page, tmp_path):
     browser.wait_for("200 superpixels")
     browser.expect(warning).to_be_hidden()
     browser.expect(page.get_by_label("RGB", exact=True)).to_be_checked()
-    browser.expect(page.locator(".upload").first).not_to_contain_text("depth")
+    browser.expect(page.locator("#second")).not_to_contain_text("depth")
     assert not [body for body in requests if b"second.png" in body and b"depth.png" in body]
 
 
@@ -462,5 +485,92 @@ def test_a_small_object_on_a_phone(page, tmp_path):
         page.get_by_role("button", name=section).first.click()
     assert page.evaluate("document.documentElement.scrollWidth") == 390
     page.get_by_role("button", name="Remove Image").first.click()
-    browser.wait_for("Upload an image.")
+    browser.wait_for("Upload an image or a video.")
     browser.expect(browser.button).to_be_disabled()
+
+
+def test_two_objects_are_propagated_and_corrected(page, tmp_path):
+    """The correction adds a square to the second object, which started in a later frame than the first."""
+    frames, truth = make_two_disks(6)
+    browser, keyframes = Browser(page, 1280, 720), page.locator("#keyframes label")
+    browser.upload_video(frames, tmp_path / "my clip!.mp4")
+    browser.wait_for("Click an object.")
+    browser.press("Propagate")
+    browser.expect(page.get_by_label("Warning")).to_have_value("Click an object first.")
+    browser.click(30 / 160, 30 / 96)
+    for key in ("n", "ArrowLeft", "ArrowRight", "ArrowRight", "ArrowRight", "ArrowLeft"):
+        page.keyboard.press(key)
+    browser.wait_for_frame(2)
+    browser.click(124 / 160, 68 / 96)
+    browser.press("Propagate")
+    browser.wait_for("6 masks of object 1, object 2.")
+    browser.expect(keyframes).to_have_text(["0", "2"])
+    for control in (browser.button, page.locator("#frame"), page.locator("#player")):
+        browser.expect(control).to_be_in_viewport(ratio=1)
+    page.wait_for_function("() => document.querySelector('#player video').currentTime > 0")
+    before = browser.download_masks(tmp_path / "before")
+    assert min(iou(before[idx] == label, truth[idx] == label) for idx in range(6) for label in (1, 2)) > 0.85
+
+    page.get_by_label("number input for Frame").fill("4")
+    browser.wait_for_frame(4)
+    browser.click(130 / 160, 20 / 96)
+    browser.wait_for("object 1, object 2. Press Propagate.")
+    browser.expect(browser.button).to_be_disabled()
+    browser.expect(keyframes).to_have_text(["0", "2", "4"])
+    browser.press("Propagate")
+    browser.wait_for("6 masks of object 1, object 2.")
+    after = browser.download_masks(tmp_path)
+    assert iou(after[4] == 2, truth[4] >= 2) > 0.85
+    assert (after[5][truth[5] == 3] == 2).mean() > 0.85
+    np.testing.assert_array_equal(after[4, 45:] == 2, before[4, 45:] == 2)
+    assert [file.stem for file in sorted(tmp_path.glob("keyframes/*.png"))] == ["00000", "00002", "00004"]
+    assert (tmp_path / "overlay.mp4").exists()
+    run_command(browser.command.input_value(), tmp_path)
+    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), after)
+
+    keyframes.first.click()
+    browser.wait_for_frame(0)
+    page.keyboard.press("z")
+    browser.wait_for_frame(4)
+    browser.expect(keyframes).to_have_text(["0", "2"])
+    np.testing.assert_array_equal(browser.download_masks(tmp_path / "undone"), before)
+
+
+def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
+    """Its propagation can be cancelled, and its files and its graph end with the visit or the next file."""
+
+    def wait_for_open_videos(expected):
+        deadline = time.monotonic() + 60
+        while len(list(server_folder.glob("*/*/frames"))) != expected:
+            assert time.monotonic() < deadline
+            page.wait_for_timeout(100)
+
+    frames = np.tile(make_two_disks(10)[0], (20, 1, 1, 1))
+    first, second = Browser(page, 1280, 720), Browser(page.context.browser.new_page(), 1280, 720)
+    for browser in (first, second):
+        browser.upload_video(frames, tmp_path / "clip.mp4")
+        browser.wait_for("Click an object.")
+    wait_for_open_videos(2)
+    first.click(30 / 160, 30 / 96)
+    first.press("Propagate")
+    first.expect(page.locator("#progress")).to_contain_text("Building the graph")
+    page.keyboard.press("n")
+    first.click(130 / 160, 68 / 96)
+    first.wait_for("object 1, object 2. Press Propagate.")  # A click does not wait for the graph.
+    first.press("Cancel")
+    first.expect(page.get_by_label("Warning")).to_have_value("The propagation was cancelled.")
+    second.page.keyboard.press("ArrowRight")
+    second.wait_for_frame(1)
+    second.wait_for("Click an object.")
+    second.page.close()
+    wait_for_open_videos(1)
+    first.press("Propagate")
+    first.expect(page.locator("#progress")).to_contain_text("Building the graph")
+    first.upload(frames[0], tmp_path / "image.png")
+    first.wait_for("200 superpixels")
+    first.expect(page.locator("#frame")).to_be_hidden()
+    wait_for_open_videos(0)
+    (tmp_path / "damaged.mp4").write_bytes((tmp_path / "clip.mp4").read_bytes()[:3000])
+    page.locator("#video input[type=file]").set_input_files(tmp_path / "damaged.mp4")
+    first.expect(page.get_by_label("Result")).to_have_value(re.compile(r"^damaged.mp4 is [^\n]*$"))
+    wait_for_open_videos(0)

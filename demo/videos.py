@@ -1,0 +1,64 @@
+"""The limits on the videos that the demo page opens, and their frames."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import lib
+from lib.runtime.errors import InputError, missing_path, need, size_text
+
+if TYPE_CHECKING:
+    from lib.files.videos import Video
+
+MAX_FRAMES = 500  # Their graph takes about 2 GB of memory.
+MAX_FRAME_MEGAPIXELS = 2.1  # Full HD
+
+_ADVICE = "or use propagate_masks.py"
+
+
+def open_within_limits(path: Path, max_megapixels: float) -> Video:
+    """Open a video file. Raises `InputError` if it is damaged, too long, or has too large frames."""
+    from lib.files.videos import NEEDS_AV
+
+    def check(n_frames: int, shape: tuple[int, int]) -> None:
+        if shape[0] * shape[1] > max_megapixels * 1e6:
+            found = f"{path.name} has frames of {size_text(shape)} pixels"
+            limit = f"the page takes at most {max_megapixels:g} megapixels"
+            raise InputError(f"{found}, but {limit}; downsample it, {_ADVICE}")
+        if n_frames > MAX_FRAMES:
+            raise InputError(
+                f"{path.name} is longer than the limit of {MAX_FRAMES} frames; shorten it, {_ADVICE}"
+            )
+
+    if not path.is_file():
+        raise missing_path(path, "video file")
+    # `open_video` decodes every frame, which takes minutes for a film. Counting packets rejects it at once.
+    av = need("av", NEEDS_AV)
+    with (
+        suppress(av.FFmpegError, OSError, UnicodeError),  # `open_video` explains what is wrong.
+        path.open("rb") as file,
+        av.open(file, options={"protocol_whitelist": "none"}) as container,  # A playlist opens no other file.
+    ):
+        stream = container.streams.best("video")
+        if stream is not None and stream.codec_context is not None:
+            n_packets = sum(1 for _ in islice(container.demux(stream), 3 * MAX_FRAMES))
+            check(n_packets // 2, (stream.height, stream.width))  # An interlaced frame may have two packets.
+    video = lib.open_video(path)
+    check(len(video), next(video.read_raw()).shape)
+    if len(video) < 2:
+        raise InputError(f"{path.name} has only one frame; open it as an image")
+    return video
+
+
+def write_frames(video: Video, folder: Path) -> list[Path]:
+    """Write the frames to a new folder, because a video file can only be read in order."""
+    from PIL import Image
+
+    folder.mkdir()
+    files = [folder / f"{idx:05}.jpg" for idx in range(len(video))]
+    for file, image_rgb in zip(files, video.read(), strict=True):
+        Image.fromarray(image_rgb).save(file, quality=95, subsampling=0)
+    return files

@@ -1,0 +1,190 @@
+"""Videos in the demo page, without Gradio or a browser."""
+
+import gc
+import shlex
+import shutil
+import weakref
+from pathlib import Path
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import demo_app
+import lib
+import propagate_masks
+from demo import videos
+from demo.annotated_video import AnnotatedVideo, CancelledError
+from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, ObjectMap, View, add_click
+from demo.commands import build_video_command
+from demo.segmenting import RecentSuperpixels, segment
+from demo.settings import Settings
+from demo.visitor import Visitor
+from helpers import write_video
+from lib.runtime.errors import InputError
+from lib.video import linking
+from scenes import make_two_disks
+
+av = pytest.importorskip("av")
+
+FRAMES, TRUTH = make_two_disks(5)
+WHOLE = View(0, 0, 96, 160)
+SETTINGS = Settings("", None, "fast_flow", 100, 1.0, None, (), is_frame=True)
+
+
+def iou(mask, other):
+    return np.sum(mask & other) / np.sum(mask | other)
+
+
+def open_clip(folder):
+    write_video(av, folder / "clip.mp4", FRAMES, shape=WHOLE[2:])
+    return AnnotatedVideo(str(folder / "clip.mp4"), folder, 1, RecentSuperpixels("cpu", folder))
+
+
+def click(video, marks, frame, label, *, is_negative=False):
+    """Click at the center of one of the true objects."""
+    y, x = np.argwhere(TRUTH[frame] == label).mean(axis=0).astype(int).tolist()
+    settings = SETTINGS._replace(image=str(video.frames[frame]))
+    return add_click(marks, x, y, WHOLE, settings, is_negative=is_negative, frame=frame)
+
+
+def propagate(video, marks, report=lambda *_: None):
+    video.propagate(marks, "fast_flow", "cpu", report)
+    return np.stack([video.labels(marks, frame) for frame in range(len(FRAMES))])
+
+
+@pytest.fixture(scope="module")
+def propagated(tmp_path_factory):
+    """A video, the clicks on one disk in frame 0 and on the other in frame 4, and their masks."""
+    video = open_clip(tmp_path_factory.mktemp("video"))
+    marks = click(video, click(video, Marks(), 0, 1).new_object(), 4, 2)
+    return video, marks, propagate(video, marks)
+
+
+def test_an_object_can_start_in_any_frame(propagated):
+    video, marks, masks = propagated
+    assert min(iou(masks[idx] == label, TRUTH[idx] == label) for idx in range(5) for label in (1, 2)) > 0.85
+    assert {frame: each.shown for frame, each in video.keyframes(marks).items()} == {0: {1}, 4: {2}}
+    assert video.is_propagated(marks.rename("cat").new_object())
+
+
+def test_a_correction_annotates_only_its_object_and_reuses_the_graph(propagated, monkeypatch):
+    video, marks, masks = propagated
+    monkeypatch.setattr(linking, "LinkedVideo", None)
+    corrected = click(video, marks._replace(name="object 1"), 2, 3)
+    labels = video.labels(corrected, 2)
+    assert iou(labels != masks[2], TRUTH[2] == 3) > 0.85
+    np.testing.assert_array_equal(video.keyframes(corrected)[2].mask, labels == 1)
+    assert not video.is_propagated(corrected)
+    np.testing.assert_array_equal(propagate(video, corrected)[2] == 1, labels == 1)
+    np.testing.assert_array_equal(video.labels(corrected.undo(), 2), masks[2])
+    assert video.keyframes(corrected.clear()) == {}
+
+
+def test_a_keyframe_keeps_its_earlier_objects(propagated):
+    video, marks, masks = propagated
+    keyframe = video.keyframes(click(video, marks.new_object(), 0, 3))[0]
+    assert keyframe.shown == {1, 3}
+    np.testing.assert_array_equal(keyframe.mask == 1, masks[0] == 1)
+
+
+def test_a_negative_click_without_a_mask_is_no_annotation(propagated):
+    video, marks, _ = propagated
+    first = marks.undo()._replace(name="object 1")
+    assert list(video.keyframes(click(video, first, 3, 3, is_negative=True))) == [0]
+
+
+def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path, monkeypatch):
+    video, marks, _ = propagated
+    marks = click(video, marks._replace(name="object 1"), 2, 1, is_negative=True)
+    masks = propagate(video, marks)
+    assert [(mask == 1).any() for mask in masks[[0, 2, 3, 4]]] == [True, False, False, False]
+    assert min(iou(masks[idx] == 2, TRUTH[idx] == 2) for idx in range(5)) > 0.85
+    result = video.find_result(marks)
+    monkeypatch.chdir(tmp_path)
+    shutil.unpack_archive(result.archive)
+    command = build_video_command("clip", result, {"clip": video.upload, "fast_flow": "fast_flow"})
+    files = propagate_masks.main([*shlex.split(command)[2:], "--device=cpu"])
+    np.testing.assert_array_equal([Image.open(file) for file in files], masks)
+
+
+def test_a_zoomed_correction_changes_only_its_view(propagated):
+    video, _, _ = propagated
+    settings, initial = SETTINGS._replace(image=str(video.frames[0])), np.uint8(TRUTH[0] > 0)
+    objects = ObjectMap(WHOLE[2:], lambda *inputs: segment(*inputs, device="cpu"), initial)
+    objects.add(Click(130, 20, NOT_THIS, "1", View(0, 96, 48, 64), settings))
+    np.testing.assert_array_equal(objects.labels("1") == 0, np.isin(TRUTH[0], [1, 2]))
+    objects.add(Click(30, 30, NOT_THIS, "1", WHOLE, settings))
+    objects.add(Click(130, 68, CUT_OUT, "2", WHOLE, settings))
+    assert iou(objects.labels("12") == 1, TRUTH[0] == 2) > 0.9
+    assert not (objects.labels("12")[:48] >= 0).any()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("frame", [0, 29])
+def test_a_click_uses_the_flow_of_its_frame(frame, tmp_path):
+    """The horse has the texture of its background, so only the flow shows it."""
+    video = AnnotatedVideo("demo/horse.mp4", tmp_path, 1, RecentSuperpixels("cpu", tmp_path))
+    settings = SETTINGS._replace(image=str(video.frames[frame]), n_spixels=200)
+    marks = add_click(Marks(), 340, 200, View(0, 0, *video.shape), settings, frame=frame)
+    assert 0.12 < video.labels(marks, frame).mean() < 0.2
+
+
+def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
+    graphs, build = [], linking.LinkedVideo
+
+    def build_and_watch(*inputs, **options):
+        graph = build(*inputs, **options)
+        graphs.append(weakref.ref(graph))
+        return graph
+
+    def close_while_propagating(stage, n_finished, n_frames):
+        if (stage, n_finished, n_frames) == ("Propagating", 2, 5):
+            visitor.close_video()
+
+    monkeypatch.setattr(linking, "LinkedVideo", build_and_watch)
+    visitor = Visitor()
+    visitor.video = open_clip(tmp_path)
+    with pytest.raises(CancelledError):
+        propagate(visitor.video, click(visitor.video, Marks(), 0, 1), close_while_propagating)
+    gc.collect()
+    assert [graph() for graph in graphs] == [None]
+    assert [file.name for file in tmp_path.iterdir()] == ["clip.mp4"]
+
+
+@pytest.mark.parametrize(
+    ("n_frames", "max_megapixels", "message", "is_decoded"),
+    [
+        (5, 1, "clip.mp4 is longer than the limit of 4 frames", True),
+        (12, 1, "clip.mp4 is longer than the limit of 4 frames", False),
+        (3, 0.005, "clip.mp4 has frames of 96x64 pixels, but the page takes at most 0.005 mega", False),
+        (1, 1, "clip.mp4 has only one frame", True),
+    ],
+)
+def test_limits_are_checked_first(n_frames, max_megapixels, message, is_decoded, tmp_path, monkeypatch):
+    monkeypatch.setattr(videos, "MAX_FRAMES", 4)
+    monkeypatch.setattr(lib, "open_video", Mock(wraps=lib.open_video))
+    write_video(av, tmp_path / "clip.mp4", n_frames * [100])
+    with pytest.raises(InputError, match=message):
+        videos.open_within_limits(tmp_path / "clip.mp4", max_megapixels)
+    assert lib.open_video.called == is_decoded
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--video clpi.mp4", "no video file clpi.mp4; did you mean clip.mp4"),
+        ("--video .", "no video file"),
+        ("--video clip.mp4", "clip.mp4 is not a video that can be decoded"),
+        ("--video empty.mp4", "empty.mp4 is empty"),
+        ("--video clip.mp4 --out a.png", "cannot be combined"),
+        ("--image clip.mp4 --out a.png", "python demo_app.py --video clip.mp4"),
+    ],
+)
+def test_an_unusable_video_is_reported_before_the_server_starts(options, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("clip.mp4").write_text("This is not a video.")
+    Path("empty.mp4").touch()
+    with pytest.raises(InputError, match=message):
+        demo_app.main(options.split())
