@@ -3,10 +3,14 @@
 import numpy as np
 import pytest
 import torch
+from scipy.spatial.distance import cdist
 from skimage.data import astronaut, coffee
 
 import lib
 from lib.networks.detector import ContourNetwork
+from lib.video.frames import FrameFiles
+from lib.video.linking import LinkedVideo, default_flow
+from lib.video.sources import accept_video
 from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
@@ -83,18 +87,17 @@ def test_the_nearer_of_two_keyframes_that_disagree_wins(two_disks):
         assert worst_iou(found[6:] == label, swapped[6:] == label) > 0.85
 
 
-def test_objects_that_differ_only_in_texture_are_recognized_after_a_jump():
-    rows, cols = np.indices((96, 288))
-    textures = [128 + 90 * np.sign(np.sin(each * np.pi / 4 + 0.1)) for each in (rows, cols)]
-    labels = np.zeros((2, 96, 288), np.uint8)
-    for idx, label, col in ((0, 1, 40), (0, 2, 180), (1, 2, 110), (1, 1, 250)):
-        labels[idx][np.hypot(rows - 48, cols - col) < 30] = label
-    frames = np.choose(labels, [40, *textures])[..., None].repeat(3, axis=3).astype(np.uint8)
-    frames[labels == 0] = 30, 90, 160
-    found = VideoGraph(SEGMENTER, frames, flow=np.zeros((1, 96, 288, 2)), single_shot=True)
-    found = found.propagate({0: labels[0]})
-    for label in (1, 2):
-        assert worst_iou(found == label, labels == label) > 0.6
+def test_the_context_tells_textures_of_one_mean_color_apart():
+    rows, cols = np.indices((96, 192))
+    is_left = cols < 96
+    frame = np.uint8(40 + 180 * (np.where(is_left, rows, cols) // 4 % 2))
+    (regions,) = LinkedVideo(
+        SEGMENTER, accept_video([frame], None), FrameFiles(), default_flow(SEGMENTER)
+    ).frames
+    is_inner = np.abs(regions.centers[:, 1] - 48) > 8  # at half resolution
+    context, sides = regions.context[is_inner].astype(float), regions.centers[is_inner, 1] < 48
+    means = np.stack([context[~sides].mean(axis=0), context[sides].mean(axis=0)])
+    assert np.mean(cdist(context, means).argmin(axis=1) == sides) > 0.95
 
 
 def make_segmenter(kind):
