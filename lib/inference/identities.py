@@ -19,7 +19,7 @@ from PIL import Image, ImageColor, UnidentifiedImageError
 from lib.annotations.class_fields import find_class_fields
 from lib.annotations.label_maps import LabelMapFile, color_key, find_medians, read_colors, voc_colors
 from lib.annotations.meaning import Decision, Label
-from lib.annotations.stored_labels import Key, StoredLabels
+from lib.annotations.stored_labels import Key, Shape, StoredLabels
 from lib.pairing.kinds import words_of
 
 logger = logging.getLogger(__name__)
@@ -189,7 +189,7 @@ def _default_color(label: int) -> Key:
 def _show_grays(annotation: Annotation) -> dict[int, Key]:
     """Return a visible color for each value of a label map without colors."""
     if annotation.mode == "1":
-        return {0: 0} | dict.fromkeys(annotation.objects, WHITE)
+        return {value: WHITE * value for value in [0, *annotation.objects]}
     is_visible = min(annotation.objects, default=0) >= _MIN_VISIBLE
     return {value: value if is_visible else _default_color(value) for value in [0, *annotation.objects]}
 
@@ -226,7 +226,7 @@ def _find_subjects(annotations: Sequence[Annotation]) -> dict[Annotation, frozen
 
 def _name_objects(annotations: Sequence[Annotation]) -> dict[Annotation, dict[int, str]]:
     """Return the name of each value in each file. The order of shapes says nothing about their identity."""
-    shapes = defaultdict(list)
+    shapes: dict[Path, list[Shape]] = defaultdict(list)
     for each in annotations:
         shapes[each.label.file] += each.stored.shapes.values()
     decision = Decision(class_fields={file: fields[0] for file, fields in find_class_fields(shapes).items()})
