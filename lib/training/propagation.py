@@ -90,7 +90,7 @@ def _draw_losses(
 ) -> Iterator[Tensor]:
     """Yield the loss of each step of random sweeps, without end."""
     while True:
-        drawn = examples[rng.integers(len(examples))]
+        drawn = examples[int(rng.integers(len(examples)))]
         there = list(range(len(drawn.frames)))[:: rng.choice([-1, 1])]
         back_and_forth = 2 * (there[-2:3:-1] + there[5:])  # Long sweeps show how errors accumulate.
         indices = there[rng.integers(3) :] + back_and_forth[: rng.choice([0, 0, 0, 7, 21])]

@@ -81,7 +81,7 @@ class ClipGenerator:
     def _deform_still(self) -> Clip:
         """Return an image that deforms slowly, with its coarsest segmentation."""
         rng = self._rng
-        still = self._stills[rng.integers(len(self._stills))]
+        still = self._stills[int(rng.integers(len(self._stills)))]
         segments = min(still.annotations, key=np.max).astype(np.uint8)
         motion = rng.choice([0, 1, 2.5]) * draw_motion(segments.shape, np.divide(_SIZE, 2), 1, rng)
         frames = [warp(still.image_rgb, time * motion) for time in _TIMES]
@@ -100,7 +100,7 @@ class ClipGenerator:
         if rng.random() < 0.75:
             return sprite
         # The object turns: new texture appears on one side of its outline, and vanishes on the other.
-        texture = self._stills[rng.integers(len(self._stills))].image_rgb
+        texture = self._stills[int(rng.integers(len(self._stills)))].image_rgb
         texture = cv2.resize(texture, sprite.labels[0].shape[::-1])
         spin = rng.choice([-1, 1]) * rng.uniform(0.05, 0.15) * _measure_side(sprite)
         shifts = _find_centers(sprite.labels) + np.outer(_TIMES, [spin, 0])
@@ -149,7 +149,7 @@ def _paste(
         # An affine warp does not average, so a sprite is downsampled first.
         image_rgb, mask = (
             cv2.resize(each, None, fx=shrink, fy=shrink, interpolation=cv2.INTER_AREA)
-            for each in (sprite.frames[source_idx], np.float32(sprite.labels[source_idx] > 0))
+            for each in (sprite.frames[source_idx], (sprite.labels[source_idx] > 0).astype(np.float32))
         )
         matrix = _affine(shrink * centers[source_idx], path[idx], scale / shrink * zooms[idx], angles[idx])
         alpha = cv2.GaussianBlur(_transform(mask, matrix, border=cv2.BORDER_CONSTANT), (0, 0), softness)

@@ -97,7 +97,7 @@ def sample_regions(regions: Regions, probabilities: Tensor, factor: float = 1.0)
     kept = torch.from_numpy(labeled[order[: round(n_sampled)]])
     fields = regions.context, regions.color, regions.embedding, regions.outgoing, regions.centers
     sampled = F.threshold(probabilities.index_select(0, kept), _MIN_PROBABILITY, 0)
-    return Reference(*(each.index_select(0, kept) for each in fields), sampled)
+    return Reference._make([*(each.index_select(0, kept) for each in fields), sampled])
 
 
 def _join(references: Iterable[Reference]) -> Reference:
