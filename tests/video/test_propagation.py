@@ -8,9 +8,12 @@ from skimage.data import astronaut, coffee
 
 import lib
 from lib.networks.detector import ContourNetwork
-from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, default_flow
-from lib.video.sources import accept_video
+from lib.video.memory import Memory
+from lib.video.propagation import measure_labels
+from lib.video.region_tensors import Links, Regions, to_tensor
+from lib.video.regions import count_embedding
+from lib.video.sources import accept_channels, accept_video
 from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
@@ -87,17 +90,39 @@ def test_the_nearer_of_two_keyframes_that_disagree_wins(two_disks):
         assert worst_iou(found[6:] == label, swapped[6:] == label) > 0.85
 
 
+def link(frames, flow=None):
+    """Return the regions of each frame."""
+    video, settings = accept_video(frames, None), default_flow(SEGMENTER)
+    files = accept_channels(frames, video, settings, flow, None)
+    return LinkedVideo(SEGMENTER, video, files, settings, single_shot=True).frames
+
+
 def test_the_context_tells_textures_of_one_mean_color_apart():
     rows, cols = np.indices((96, 192))
-    is_left = cols < 96
-    frame = np.uint8(40 + 180 * (np.where(is_left, rows, cols) // 4 % 2))
-    (regions,) = LinkedVideo(
-        SEGMENTER, accept_video([frame], None), FrameFiles(), default_flow(SEGMENTER)
-    ).frames
-    is_inner = np.abs(regions.centers[:, 1] - 48) > 8  # at half resolution
-    context, sides = regions.context[is_inner].astype(float), regions.centers[is_inner, 1] < 48
-    means = np.stack([context[~sides].mean(axis=0), context[sides].mean(axis=0)])
-    assert np.mean(cdist(context, means).argmin(axis=1) == sides) > 0.75  # Guessing gives one half.
+    (frame,) = link([np.uint8(40 + 180 * (np.where(cols < 96, rows, cols) // 4 % 2))])
+    offsets = frame.factor * frame.centers[:, 1] - 96
+    context, is_left = frame.context[abs(offsets) > 16].astype(float), offsets[abs(offsets) > 16] < 0
+    means = np.stack([context[~is_left].mean(axis=0), context[is_left].mean(axis=0)])
+    assert np.mean(cdist(context, means).argmin(axis=1) == is_left) > 0.95
+
+
+def test_one_step_carries_labels_along_the_links():
+    """Two equal disks swap their places. All features are hidden, so only the links tell them apart."""
+    frames, labels = move_disks([[(26, 20), (38, 76)], [(26, 76), (38, 20)]], (64, 96))
+    flow = np.float32([[0, 0], [56, 12], [-56, 12]])[labels]
+    linked = link(frames, (flow[:1], -flow[1:]))
+    previous, frame = (Regions.from_frame(each, count_embedding(linked)) for each in linked)
+    hidden = "centers", "color", "embedding", "context", "incoming", "outgoing"
+    previous, frame = (
+        each._replace(**{name: 0 * getattr(each, name) for name in hidden}) for each in (previous, frame)
+    )
+    given, truth = (
+        to_tensor(measure_labels(*each, 3).toarray()) for each in zip(linked, labels, strict=True)
+    )
+    references = Memory([(previous, given)], torch.arange(3) == 0).references()
+    found = lib.load_propagator()(frame, previous, Links.between(*linked), given, references)[-1]
+    is_object = truth[:, 0] < 0.5
+    assert (found[:, 1:].argmax(dim=1) == truth[:, 1:].argmax(dim=1))[is_object].float().mean() > 0.8
 
 
 def make_segmenter(kind):
