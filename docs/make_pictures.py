@@ -63,9 +63,9 @@ OUR_COLOR = "#d55e00"  # in plots
 
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
 TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
-# The lower one of the two middle videos of DAVIS 2016 val, by `j_first_mask` of `fast_flow` in the output of
+# One of the two middle videos of DAVIS 2016 val, by the J of `fast_flow` in the output of
 # benchmarks.benchmark_propagation.
-MEDIAN_VIDEO, N_SUPERVOXELS = "drift-straight", 200
+MEDIAN_VIDEO, N_SUPERVOXELS = "car-shadow", 200
 HANDLEBAR = slice(65, 245), slice(315, 615)  # rows and columns of the motorcycle image
 MIN_MOTORCYCLE_DISPARITY = 40  # pixels; separates the motorcycle from the shelves within HANDLEBAR
 COMPACTNESS_OPTIONS = {"pos_scale": (2, 30), "pos_scale_dist": (0.25, 4), "merge_pos_scale": (0, 4)}
