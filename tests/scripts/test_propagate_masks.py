@@ -126,7 +126,8 @@ def boxes(tmp_path_factory):
                 FRAMES[0, :22, -24:] // 2 + 160 * np.eye(3, dtype=np.uint8)[label - 1],
                 label,
             )
-    file = tmp_path_factory.mktemp("video") / "boxes.mp4"
+    # Pairing takes a numbered folder, as `mktemp` makes it, for the scene of the masks in 001/.
+    file = tmp_path_factory.getbasetemp() / "boxes.mp4"
     write_video(av, file, frames)
     segmenter = lib.Segmenter.from_checkpoint("fast_flow")
     return file, LinkedVideo(segmenter, lib.open_video(file), FrameFiles(), default_flow(segmenter)), masks
