@@ -58,10 +58,12 @@ def read_frames(path: Path, *, as_stored: bool = False) -> Iterator[StoredImage]
 
 def _find_parts(tiff: "TiffFile") -> "list[tuple[TiffPageSeries, dict[str, int]]]":
     """Return the arrays that hold the frames, in order, each with the result of `_name_axes`."""
-    from tifffile import TiffPageSeries
+    from tifffile import TiffFileError, TiffPageSeries
 
-    # Iterating would never end if the pages of a damaged file form a loop, which `len` detects.
-    pages = [tiff.pages[idx].aspage() for idx in range(len(tiff.pages))]
+    try:  # Iterating would never end if the pages of a damaged file form a loop, which `len` detects.
+        pages = [tiff.pages[idx].aspage() for idx in range(len(tiff.pages))]
+    except TiffFileError as error:  # Newer versions of tifffile end the list of pages instead.
+        raise InputError(f"is truncated or damaged ({error})") from error
     width = max(page.imagewidth for page in pages)
 
     def is_frame(page: "TiffPage") -> bool:
