@@ -7,7 +7,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 from demo.clicks import Marks
@@ -18,7 +18,7 @@ from demo.videos import MAX_FRAME_MEGAPIXELS, open_within_limits
 from demo.visitor import Visitor
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
-from lib.runtime.signals import stop_flag
+from lib.runtime.signals import Stop, stop_flag
 
 # Gradio reads these variables when it is imported. Without them, it contacts huggingface.co and its own
 # servers at each start, and sends its requests to this page through a proxy if one is set.
@@ -159,7 +159,7 @@ def restrict_to_own_files(app: Any) -> Any:
     return answer
 
 
-def serve(args: Namespace) -> None:
+def serve(args: Namespace) -> NoReturn:
     """Serve the page until a signal stops the program."""
     from PIL import Image
 
@@ -184,6 +184,11 @@ def serve(args: Namespace) -> None:
             text = f"cannot listen on --host {args.host} --port {args.port}; choose another port"
             raise InputError(text) from error
         logging.log(RESULT, "page at %s, Ctrl-C stops it", address)
-        while True:
-            stop_flag.raise_if_set()
-            time.sleep(0.1)
+        try:
+            while True:
+                stop_flag.raise_if_set()
+                time.sleep(0.1)
+        except Stop as stop:
+            status = 128 + stop.number
+    # A regular exit ends Gradio's threads wherever they are, and inside PyTorch that aborts the process.
+    os._exit(status)

@@ -54,7 +54,7 @@ OFFLINE = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "
 
 @pytest.fixture(scope="module", autouse=True)
 def server_folder(tmp_path_factory):
-    """Serve the page for images of up to 0.2 megapixels; when it is stopped, its files are gone.
+    """Serve the page for images of up to 0.2 megapixels. It stops during a computation, and leaves no file.
 
     It runs as on a host where Gradio would open a public link, and where a proxy is set that does not answer.
     """
@@ -75,6 +75,9 @@ def server_folder(tmp_path_factory):
     try:
         assert process.stdout.readline() == f"page at {ADDRESS}, Ctrl-C stops it\n"
         yield folder
+        client = gradio_client.Client(ADDRESS, verbose=False)
+        submit(client, cli.REPO_ROOT / "demo/cat.jpg", weights=shipped_weights("base"), count=2000)
+        time.sleep(0.5)
         process.terminate()
         assert process.wait(60) == 128 + signal.SIGTERM
         assert not list(folder.glob("superpixels_page_*"))
@@ -83,17 +86,21 @@ def server_folder(tmp_path_factory):
         process.kill()
 
 
+def submit(client, image, second=None, weights=None, *, channels="RGB", count=30, level=30, file="label map"):
+    """Request superpixels without waiting for them."""
+    image, second, weights = (p and gradio_client.handle_file(str(p)) for p in (image, second, weights))
+    settings = image, None, second, channels, count, False, 1, 3, weights, 0
+    style = f"Superpixels: {file}", level, "boundaries", "yellow", 0
+    return client.submit(*settings, *style, api_name="/update")
+
+
 @pytest.fixture
 def ask():
     """Return a function that requests superpixels, and returns the last picture, text, file and command."""
     client = gradio_client.Client(ADDRESS, verbose=False)
 
-    def request(image, second=None, weights=None, *, channels="RGB", count=30, level=30, file="label map"):
-        image, second, weights = (p and gradio_client.handle_file(str(p)) for p in (image, second, weights))
-        settings = image, None, second, channels, count, False, 1, 3, weights, 0
-        job = client.submit(
-            *settings, f"Superpixels: {file}", level, "boundaries", "yellow", 0, api_name="/update"
-        )
+    def request(*files, **settings):
+        job = submit(client, *files, **settings)
         job.result()
         picture, text, _, download, command, *_ = job.outputs()[-1]
         return picture, text, download["value"], command
