@@ -59,6 +59,12 @@ def test_ablations_do_not_default_to_the_test_split(tmp_path, monkeypatch, optio
     assert opened == [split]
 
 
+def test_the_objects_of_davis_2017_stay_apart(davis_root):
+    samples = benchmark.read_davis(davis_root, davis_root / "both.txt")
+    labels = {sample.scene: np.unique(sample.gt_labels).tolist() for sample in samples}
+    assert labels == {"car": [0, 1], "dogs": [0, 1, 2]}
+
+
 @pytest.mark.parametrize("model", ["fast_flow", "small_composite"])
 def test_the_flow_is_that_of_inference(tmp_path, model):
     files, weights = write_frames(tmp_path / "clip", translated_frames(3, 1, 2)), shipped_weights(model)

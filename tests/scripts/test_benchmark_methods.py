@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from skimage.data import coffee
 
-from benchmarks import benchmark_methods
+from benchmarks import benchmark_counts, benchmark_methods
 from docs.make_pictures import plot_accuracy_time
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
@@ -42,6 +42,16 @@ def test_asa_comes_with_the_measured_number_of_superpixels(bsds_root):
     assert benchmark_methods.measure_asa(whole_image, dataset, 12) == pytest.approx(
         (1, np.mean(largest_segments))
     )
+
+
+def test_each_size_and_count_gets_the_ratio_to_slic(bsds_root, capsys, monkeypatch):
+    def measure(methods, images, n_spixels, n_rounds):
+        return {}, {"fast": [max(images[0].shape)], "slic": [n_spixels]}
+
+    monkeypatch.setattr(benchmark_counts, "measure_times", measure)
+    benchmark_counts.main([f"--bsds_root={bsds_root}", "--nspix", "10", "20", "--sides", "30", "120"])
+    expected = {"30": {"10": "3.0", "20": "1.5"}, "120": {"10": "12.0", "20": "6.0"}}
+    assert read_rows(capsys.readouterr().out) == expected
 
 
 def test_ratios_are_taken_in_pairs():
