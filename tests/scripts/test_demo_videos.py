@@ -37,9 +37,9 @@ def iou(mask, other):
     return np.sum(mask & other) / np.sum(mask | other)
 
 
-def open_clip(folder):
+def open_clip(folder, device="cpu"):
     write_video(av, folder / "clip.mp4", FRAMES, shape=WHOLE[2:])
-    return AnnotatedVideo(str(folder / "clip.mp4"), folder, 1, RecentSuperpixels("cpu", folder))
+    return AnnotatedVideo(str(folder / "clip.mp4"), folder, 1, RecentSuperpixels(device, folder))
 
 
 def click(video, marks, frame, label, *, is_negative=False):
@@ -49,8 +49,8 @@ def click(video, marks, frame, label, *, is_negative=False):
     return add_click(marks, x, y, WHOLE, settings, is_negative=is_negative, frame=frame)
 
 
-def propagate(video, marks, report=lambda *_: None):
-    video.propagate(marks, "fast_flow", "cpu", report)
+def propagate(video, marks, report=lambda *_: None, device="cpu"):
+    video.propagate(marks, "fast_flow", device, report)
     return np.stack([video.labels(marks, frame) for frame in range(len(FRAMES))])
 
 
@@ -107,6 +107,22 @@ def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path
     command = build_video_command("clip", result, {"clip": video.upload, "fast_flow": "fast_flow"})
     files = propagate_masks.main([*shlex.split(command)[2:], "--device=cpu"])
     np.testing.assert_array_equal([Image.open(file) for file in files], masks)
+
+
+def test_a_negative_click_removes_only_the_wrong_part_of_a_mask(propagated):
+    video, *_ = propagated
+    objects = ObjectMap(WHOLE[2:], lambda settings, _: segment(settings, device="cpu"), 1 * (TRUTH[2] > 0))
+    y, x = np.argwhere(TRUTH[2] == 2).mean(axis=0).astype(int).tolist()
+    objects.add(Click(x, y, NOT_THIS, "1", WHOLE, SETTINGS._replace(image=str(video.frames[2]))))
+    mask = objects.labels(["1"]) == 0
+    assert mask[TRUTH[2] == 1].all()
+    assert mask[TRUTH[2] == 2].mean() < 0.1
+
+
+def test_clicks_and_propagation_run_on_a_gpu(propagated, gpu, tmp_path):
+    video = open_clip(tmp_path, gpu)
+    marks = click(video, click(video, Marks(), 0, 1).new_object(), 4, 2)
+    assert np.mean(propagate(video, marks, device=gpu) == propagated[2]) > 0.99
 
 
 def test_a_zoomed_correction_changes_only_its_view(propagated):
