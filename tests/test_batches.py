@@ -44,6 +44,7 @@ def test_a_shuffled_batch_gives_each_image_the_same_superpixels(order, height, w
     assert {(each.max() + 1, label(each + 1, connectivity=1).max()) for each in labels} == {(count, count)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "name"),
     [

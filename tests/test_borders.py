@@ -25,6 +25,7 @@ def strongest_line(maps):
     return max(side[-3:].mean(axis=1).max() for each in found for side in (each, each.T))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduce", [None, 2])
 @pytest.mark.parametrize("name", ["fast", "fast_flow"])
 def test_sixteen_consecutive_heights_and_widths(name, reduce):

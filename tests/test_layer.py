@@ -47,6 +47,7 @@ def make_faint_classes(n_images, seed):
     return torch.tensor(images, dtype=torch.float32).movedim(-1, 1), torch.tensor(classes).long()
 
 
+@pytest.mark.slow
 def test_a_downstream_loss_improves_the_superpixels_of_the_segmenter(layer, tmp_path):
     optimizer = torch.optim.Adam(layer.train().parameters(), lr=0.02)
     for step in range(30):

@@ -105,6 +105,7 @@ def test_safetensors_and_flat_weights(build, network):
 
 
 @pytest.mark.parametrize("assign", [False, True])
+@pytest.mark.usefixtures("real_loading")
 def test_meta_device(build, network, assign):
     with torch.device("meta"):
         empty = build()

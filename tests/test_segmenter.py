@@ -61,6 +61,7 @@ def test_copies_segment_alike(copied):
     np.testing.assert_array_equal(copied(segmenter)(IMAGE_RGB, 24).labels, segmenter(IMAGE_RGB, 24).labels)
 
 
+@pytest.mark.usefixtures("real_loading")
 def test_results_do_not_depend_on_what_the_caller_allows():
     def segment():
         segmenter = Segmenter.from_checkpoint(shipped_weights("contour"))

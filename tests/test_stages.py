@@ -121,7 +121,9 @@ def run_every_call(segmenter, **inputs):
     yield segmenter.cluster(maps, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "is_earlier"), [("fast", False), ("fast_flow", False), ("small", True)])
+@pytest.mark.usefixtures("real_loading")
 def test_only_earlier_checkpoints_call_functions_in_legacy(name, is_earlier):
     inputs = {"flow": (IMAGE[..., :2] > 150).transpose(2, 0, 1).astype(np.float32)} if "flow" in name else {}
     with cProfile.Profile() as profile:
@@ -222,9 +224,11 @@ def test_levels_share_one_hierarchy_whose_graph_is_up_to_date():
     np.testing.assert_array_equal(regions.graph.sizes, np.bincount(regions.graph.leaves.ravel()))
 
 
-def test_loading_and_segmenting_draw_no_random_numbers():
+@pytest.mark.usefixtures("real_loading")
+@pytest.mark.parametrize("name", ["flow", "contour_composite"])
+def test_loading_and_segmenting_draw_no_random_numbers(name):
     state = torch.get_rng_state()
-    segmenter = Segmenter.from_checkpoint(shipped_weights("flow"))
+    segmenter = Segmenter.from_checkpoint(shipped_weights(name))
     segmenter(IMAGE, 30, flow=np.ones((*IMAGE.shape[:2], 2)))
     segmenter.model.colour_alone()
     assert torch.get_rng_state().equal(state)

@@ -45,6 +45,7 @@ def test_published_state_dicts(tmp_path):
     assert loaded.scales[:3] == (0.26, 10.0, 15.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fast", "fast_flow", "contour", "flow", "contour_composite"])
 def test_other_state_dicts_are_rejected_with_advice_that_works(name, tmp_path):
     loaded, path = load_model(name), tmp_path / "weights.pth"

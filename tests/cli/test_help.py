@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from PIL import Image
 
 from helpers import make_quadrants, write_flo, write_video
@@ -19,17 +18,13 @@ from lib.datasets import davis
 from lib.optflow.archive import write_flow_archive
 
 SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(" in path.read_text()]
-SCRIPTS += [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
+BENCHMARKS = [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
+# The tests of these scripts run commands like their examples, which take too long to repeat.
+LONG_SCRIPTS = [name for name in SCRIPTS if name.startswith(("train_", "export_"))]
 GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth", "demo.make_videos"]
 
 # These options are appended to the examples of a script, so that they finish in a moment.
-_TRAINING = "--train_iter 1 --batchsize 1 --crop_size 32 --nspix 4 --nworkers 0"
-_SPLITS = "--davis_train_split train.txt --davis_val_split videos.txt"
 SHORTENED = {
-    "train_base_model": _TRAINING,
-    "train_optflow_composite_model": f"{_TRAINING} --boundary_crops 1 {_SPLITS}",
-    "train_contours": "--train_iter 1 --nworkers 0",
-    "train_propagation": "--train_iter 1 --n_clips 1",
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
@@ -38,7 +33,6 @@ SHORTENED = {
     "propagate_masks": "--weights base.pth",
     "classify_superpixels": "--weights base.pth",
     "choose_settings": "--weights base.pth",
-    "export_model": "--weights base.pth",
 }
 
 
@@ -52,7 +46,7 @@ def read_help(script, monkeypatch, capsys, option="--help", n_columns=1000):
     return capsys.readouterr().out
 
 
-@pytest.mark.parametrize("script", SCRIPTS + GENERATORS)
+@pytest.mark.parametrize("script", SCRIPTS + BENCHMARKS + GENERATORS)
 def test_help_starts_with_examples(script, monkeypatch, capsys):
     text = read_help(script, monkeypatch, capsys)
     usage, blank, *rest = text.splitlines()
@@ -127,9 +121,24 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     write_video(pytest.importorskip("av"), Path("clip.mp4"), [image_rgb] * 2, shape=(60, 92))
 
 
-@pytest.mark.integration
+@pytest.mark.usefixtures("_example_files")
+@pytest.mark.parametrize("script", LONG_SCRIPTS)
+def test_long_examples_are_valid(script):
+    module = importlib.import_module(script)
+    for example in module.EXAMPLES:
+        argv = shlex.split(example.partition("%(prog)s")[2])
+        args = module.build_parser().parse_args(argv)
+        assert {word[2:] for word in argv if word.startswith("--")} <= vars(args).keys()
+
+
 @pytest.mark.usefixtures("_example_files", "short_search")
-@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.parametrize(
+    "script",
+    [
+        *(pytest.param(name, marks=pytest.mark.integration) for name in SCRIPTS if name not in LONG_SCRIPTS),
+        *(pytest.param(name, marks=pytest.mark.benchmark) for name in BENCHMARKS),
+    ],
+)
 def test_examples_run(script, monkeypatch):
     module = importlib.import_module(script)
     if script == "benchmarks.benchmark_gpu":
@@ -137,8 +146,7 @@ def test_examples_run(script, monkeypatch):
         monkeypatch.setattr(module, "N_REPEATS", 1)
     for example in module.EXAMPLES:
         argv = shlex.split(example.partition("%(prog)s")[2])
-        # Without options, demo_app.py serves its page until it is stopped. PyTorch 2.6 cannot export ONNX.
-        if not argv or ("fast.onnx" in argv and torch.__version__ < "2.7"):
+        if not argv:  # demo_app.py then serves its page until it is stopped.
             continue
         module.main([*argv, *SHORTENED.get(script, "").split()])
         for option in {"--out", "--out_dir"}.intersection(argv):

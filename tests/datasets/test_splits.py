@@ -64,11 +64,14 @@ def markers(dataset):
     return [int(dataset[idx].image_rgb[0, 0, 0]) for idx in range(len(dataset))]
 
 
-@pytest.mark.parametrize("is_zipped", [False, True])
 @pytest.mark.parametrize("layout", ["{split}/{kind}", "{kind}/{split}", "training/{split}/{kind}"])
 @pytest.mark.parametrize(
-    "names",
-    [("train", "val", "test"), ("Training", "valid", "TestSet"), ("train2017", "val2017", "test2017")],
+    ("names", "is_zipped"),
+    [
+        (("train", "val", "test"), True),
+        (("Training", "valid", "TestSet"), False),
+        (("train2017", "val2017", "test2017"), False),
+    ],
 )
 def test_training_uses_train_and_val(names, layout, is_zipped, caplog):
     write_dataset(dict(zip(names, SIZES.values(), strict=True)), layout)

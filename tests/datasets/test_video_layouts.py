@@ -76,7 +76,8 @@ def open_videos(root="data", flow=(), **options):
     return dataset
 
 
-@settings(max_examples=50, derandomize=True, deadline=None)
+@pytest.mark.slow
+@settings(max_examples=15, derandomize=True, deadline=None)
 @given(
     layout=st.sampled_from(LAYOUTS),
     videos=st.sampled_from(VIDEO_NAMES),

@@ -32,12 +32,14 @@ def best_iou(labels, mask=DISK):
     return (chosen & mask).sum() / (chosen | mask).sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduce", [None, 1, 3, 4])
 def test_any_resolution_finds_the_object(reduce):
     assert best_iou(load("fast", reduce=reduce)(IMAGE, 8).labels) < 0.75
     assert best_iou(load("fast_flow", reduce=reduce)(IMAGE, 8, flow=FLOW).labels) > 0.85
 
 
+@pytest.mark.slow
 def test_masks_levels_tracks_and_the_plain_clustering_find_it(device):
     segmenter = load("fast_flow", device=device)
     assert best_iou(segmenter(IMAGE, 40, flow=FLOW, mask=np.indices(DISK.shape)[0] > 9).at(6).labels) > 0.9
@@ -159,6 +161,7 @@ def test_the_boundary_weight_acts_on_region_merging():
     assert strong > 1.3 * weak
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fast_flow", "fast", "flow"])
 def test_a_small_fast_object_keeps_its_flow_under_parallax(name):
     image, flow, disk = make_scene(radius=0.06)  # 0.9 % of the frame

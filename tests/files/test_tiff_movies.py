@@ -51,6 +51,7 @@ def write_any_form(path, draw):
     return values, (PALETTE.T // 257)[values[..., 0]] if kind == "palette" else values
 
 
+@pytest.mark.slow
 @settings(max_examples=100, derandomize=True, deadline=None, database=None)
 @given(data=st.data())
 def test_every_form_gives_the_same_frames(tmp_path_factory, data):

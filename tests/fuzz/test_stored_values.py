@@ -43,6 +43,15 @@ def finished(written_bsds, tmp_path_factory):
     return folder
 
 
+@pytest.fixture(scope="module")
+def evaluated(written_bsds, tmp_path_factory):
+    """The options and the folder of a finished evaluation."""
+    folder = tmp_path_factory.mktemp("evaluated")
+    options = [f"--bsds_root={written_bsds}", "--base_model_weights=none", "--nspix=6", "--nworkers=0"]
+    eval_base_model.main([*options, f"--out_dir={folder}"])
+    return options, folder
+
+
 @pytest.fixture
 def image(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -140,9 +149,9 @@ def test_damaged_log_lines_are_skipped(finished, tmp_path, caplog):
         ("scores.jsonl", '{"dataset": "BSDS500 test", "seconds": 1}\n'),
     ],
 )
-def test_a_damaged_evaluation_is_not_resumed(written_bsds, tmp_path, capsys, name, text):
-    argv = [f"--bsds_root={written_bsds}", "--base_model_weights=none", "--nspix=6", f"--out_dir={tmp_path}"]
-    eval_base_model.main(argv)
+def test_a_damaged_evaluation_is_not_resumed(evaluated, tmp_path, capsys, name, text):
+    options, folder = evaluated
+    argv = [*options, f"--out_dir={shutil.copytree(folder, tmp_path, dirs_exist_ok=True)}"]
     (tmp_path / name).write_text(text)
     before = read_files(tmp_path)
     capsys.readouterr()

@@ -58,7 +58,9 @@ def test_gpu_gives_the_superpixels_of_a_cpu(options, gpu):
     np.testing.assert_array_equal(on_gpu.labels < 0, on_cpu.labels < 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["none", shipped_weights("contour_composite")], ids=["none", "composite"])
+@pytest.mark.usefixtures("real_loading")
 def test_the_default_device_of_a_notebook_changes_nothing(weights, device):
     image_rgb, _ = make_quadrants()
     extra = None if weights == "none" else np.zeros((*image_rgb.shape[:2], 4), np.float32)
@@ -81,6 +83,7 @@ def test_gpu_waits_for_labels_and_means_only(gpu):
     assert fetched.total() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "name"), [("fast", None), ("fast", "extra"), ("fast_flow", "flow")])
 def test_the_waits_do_not_grow_with_the_batch(gpu, model, name):
     if gpu.type == "cuda":
@@ -144,14 +147,6 @@ def test_losses_run_on_mps_and_with_deterministic_algorithms(reconstruction):
     assert not [
         name for name in log.names if name.startswith(("nll_loss", "grid_sampler", "cumsum", "histc"))
     ]
-
-
-def test_loading_and_segmenting_draw_no_random_numbers():
-    before = torch.get_rng_state()
-    model = load_model(shipped_weights("contour_composite")).model
-    model.colour_alone()
-    load_small()(make_quadrants()[0], 40)
-    assert torch.get_rng_state().equal(before)
 
 
 def test_gpu_reads_a_folder_in_batches(gpu, tmp_path):

@@ -46,6 +46,7 @@ def warnings_in(caplog):
     return " ".join(record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "editor"),
     [*product(["own palette", "numbers", "grays", "colors", "named folders", "labelme"], EDITORS)],
@@ -142,6 +143,7 @@ def test_white_masks_with_different_names_cause_a_warning(caplog):
     assert "have the same value" in warnings_in(caplog)
 
 
+@pytest.mark.slow
 def test_the_log_names_the_objects_of_each_frame_in_bounded_length(caplog):
     caplog.set_level(logging.INFO)
     write_labelme(1, only(1, 2))

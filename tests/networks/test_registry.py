@@ -19,6 +19,7 @@ import lib
 import segment
 import train_base_model
 import train_optflow_composite_model
+from helpers import make_quadrants
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.cli import REPO_ROOT
 from lib.encoding import strips
@@ -228,7 +229,10 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
 
 
 @pytest.mark.integration
-def test_a_fusion_network_exports(plain_fusion, tmp_path):
-    loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
+def test_an_adapted_model_with_that_network_exports(plain_fusion, tmp_path):
+    loaded = lib.build_adapted_model(load_model("fast"), fusion_architecture="plain")
     torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")
     assert export_model.main([f"--weights={tmp_path}/own.pth", f"--out={tmp_path}/own.pt2"])[2] < 1e-2
+    expected = Segmenter.from_checkpoint(tmp_path / "own.pth").features(make_quadrants(45, 70)[0], 9)
+    found = torch.export.load(tmp_path / "own.pt2").module()(expected[:, 15:20])
+    torch.testing.assert_close(found, expected, rtol=1e-3, atol=0.05)

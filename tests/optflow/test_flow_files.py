@@ -54,6 +54,7 @@ def import_flow(*folders):
     return FlowArchive(report.path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".flo", ".npy", ".png"])
 @pytest.mark.parametrize(
     ("forward", "backward", "given"),

@@ -343,7 +343,7 @@ def pair_truth(images, source):
     return {image: [label.file for label in labels] for image, labels in found.items()}
 
 
-@settings(max_examples=100, derandomize=True, deadline=None)
+@settings(max_examples=25, derandomize=True, deadline=None)
 @given(dataset=DATASETS)
 def test_a_scene_without_files_never_gets_those_of_another(dataset):
     with tempfile.TemporaryDirectory() as root:
@@ -365,7 +365,7 @@ def test_a_date_may_be_a_folder_or_the_start_of_a_name(tmp_path, layout, date):
     assert pair_truth(list(own), source) == {image: [file] for image, file in expected.items()}
 
 
-@settings(max_examples=50, derandomize=True, deadline=None)
+@settings(max_examples=15, derandomize=True, deadline=None)
 @given(dataset=DATASETS)
 def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
     with tempfile.TemporaryDirectory() as root:

@@ -11,7 +11,7 @@ from demo import make_cells
 from model import ContourNetwork
 from scenes import make_scenes, write_scenes
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.benchmark
 
 
 def test_methods_and_clicks(tmp_path, capsys):

@@ -6,7 +6,7 @@ import pytest
 from benchmarks import benchmark_ablation, benchmark_curves
 from lib.evaluation.methods import GRID, FunctionMethod
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.benchmark
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from lib.checkpoints.weights import shipped_weights
 from lib.preprocessing.flow import check_flow
 from lib.segmenter import Segmenter
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.benchmark
 
 
 def test_depth_finds_an_object_that_color_does_not_show(tmp_path, capsys):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import tifffile
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:Dataset has no geotransform")]
+pytestmark = [pytest.mark.benchmark, pytest.mark.filterwarnings("ignore:Dataset has no geotransform")]
 benchmark_large = pytest.importorskip("benchmarks.benchmark_large")
 
 

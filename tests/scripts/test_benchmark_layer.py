@@ -8,6 +8,8 @@ from PIL import Image
 
 from benchmarks import benchmark_layer
 
+pytestmark = pytest.mark.benchmark
+
 
 def write_split(root, name, n_frames):
     """Write frames of a red disk on green, whose top row is void."""

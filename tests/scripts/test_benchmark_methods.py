@@ -13,7 +13,7 @@ from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.evaluation.methods import FunctionMethod, Setting
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.benchmark
 
 
 def read_rows(printed):

@@ -7,10 +7,9 @@ import pytest
 from benchmarks import benchmark_video
 from helpers import translated_frames, write_frames
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.benchmark
 
 
-@pytest.mark.slow
 def test_variants_are_compared_with_rgb(tmp_path, capsys):
     pytest.importorskip("av")
     write_frames(tmp_path / "clip", [frame[:32, :48] for frame in translated_frames(2, 1, 1)])

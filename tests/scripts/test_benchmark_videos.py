@@ -20,6 +20,8 @@ from helpers import make_texture, write_frames
 from lib.runtime.defaults import VOID
 from scenes import make_clip
 
+pytestmark = pytest.mark.benchmark
+
 SHAPE, N_FRAMES = (160, 240), 12
 
 
@@ -88,7 +90,6 @@ def test_a_wrong_source_is_named(tmp_path):
         convert_videos.main(["xiph", str(tmp_path), str(tmp_path / "out")])
 
 
-@pytest.mark.integration
 def test_the_scores_of_each_frame_give_the_table(tmp_path):
     write_bms26(tmp_path)
     convert_videos.main(["bms26", str(tmp_path), str(tmp_path / "out")])
@@ -107,7 +108,6 @@ def test_the_scores_of_each_frame_give_the_table(tmp_path):
     assert score > results["RGB alone", 4].accuracy
 
 
-@pytest.mark.integration
 def test_own_videos_are_tested_on_later_frames(tmp_path, monkeypatch, capsys):
     write_sbi2015(tmp_path / "source")
     monkeypatch.setattr(make_videos, "N_VIDEOS", dict.fromkeys(["train", "val", "test"], 1))
@@ -124,7 +124,6 @@ def test_own_videos_are_tested_on_later_frames(tmp_path, monkeypatch, capsys):
     assert "| sbi2015 (2, 3) | object IoU |" in capsys.readouterr().out
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("method", "n_extra_channels"), [("control", 0), ("flow", 4)])
 def test_only_the_control_is_trained_without_flow(method, n_extra_channels, tmp_path):
     write_sbi2015(tmp_path / "source")
@@ -134,7 +133,6 @@ def test_only_the_control_is_trained_without_flow(method, n_extra_channels, tmp_
     assert lib.load_model(weights).model.n_extra_channels == n_extra_channels
 
 
-@pytest.mark.integration
 def test_published_supervoxels_are_compared_at_our_number_of_labels(tmp_path):
     write_xiph(tmp_path, n_frames=3)
     (tmp_path / "XuCorso_CVPR2012_mat").mkdir()

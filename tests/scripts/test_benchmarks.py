@@ -11,10 +11,9 @@ from benchmarks import benchmark_clicks, benchmark_corrections, benchmark_gpu
 from lib.cli import REPO_ROOT
 from scenes import make_two_disks
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.benchmark
 
 
-@pytest.mark.integration
 def test_benchmark_of_one_device(bsds_root, capsys, monkeypatch):
     monkeypatch.setattr(benchmark_gpu, "FRAME", (60, 92))
     monkeypatch.setattr(benchmark_gpu, "N_REPEATS", 1)

@@ -23,6 +23,7 @@ def own_data(tmp_path):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["pth", "safetensors"])
 def test_settings_are_chosen_and_stored(base_weights, own_data, tmp_path, suffix, caplog):
     caplog.set_level("INFO")

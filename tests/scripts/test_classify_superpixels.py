@@ -173,6 +173,7 @@ def test_a_test_folder_is_only_evaluated(caplog):
     assert np.mean(np.asarray(Image.open("classes/masks/a.png")) == 7 * draw_cells(1)[2]) > 0.98
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n_trained", "message"), [(2, "IoU on 1 cross-validated images"), (3, "no IoU")])
 def test_images_that_trained_the_model_are_not_evaluated(caplog, n_trained, message):
     for seed in range(3):

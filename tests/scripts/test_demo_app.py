@@ -48,8 +48,9 @@ def refuse(event, arguments):
 
 sys.addaudithook(refuse)
 """
-# Keep the browser from downloading updates.
+# Keep the browser from downloading updates, and from reaching any other host.
 OFFLINE = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
+OFFLINE.append("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -169,25 +170,25 @@ def test_the_advice_on_training_follows_the_input():
     assert "--recipe adapt" in client.predict("RGB", api_name="/describe_training")
 
 
-@pytest.fixture
-def page():
-    """A browser's page, which loads nothing from elsewhere."""
+@pytest.fixture(scope="module")
+def context():
+    """A browser profile. Its cache holds the many scripts of the page, which take seconds to load."""
     playwright = pytest.importorskip("playwright.sync_api", reason="needs playwright")
     if CHROMIUM is None:
         pytest.skip("needs Chromium")
     playwright.expect.set_options(timeout=60_000)  # milliseconds, on a machine under load
     with playwright.sync_playwright() as driver:
-        page = driver.chromium.launch(executable_path=CHROMIUM, args=OFFLINE).new_page()
-        elsewhere = []
+        yield driver.chromium.launch(executable_path=CHROMIUM, args=OFFLINE).new_context()
 
-        def watch(route):
-            is_ours = route.request.url.startswith((ADDRESS, "data:", "blob:"))
-            (route.continue_ if is_ours else route.abort)()
-            elsewhere.extend([] if is_ours else [route.request.url])
 
-        page.route("**", watch)
+@pytest.fixture
+def page(context):
+    """A browser's page, which loads nothing from elsewhere."""
+    requested = []
+    with context.new_page() as page:
+        page.on("request", lambda request: requested.append(request.url))
         yield page
-        assert elsewhere == []
+    assert [url for url in requested if not url.startswith((ADDRESS, "data:", "blob:"))] == []
 
 
 class Browser:
@@ -553,7 +554,7 @@ def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
             page.wait_for_timeout(100)
 
     frames = np.tile(make_two_disks(10)[0], (20, 1, 1, 1))
-    first, second = Browser(page, 1280, 720), Browser(page.context.browser.new_page(), 1280, 720)
+    first, second = Browser(page, 1280, 720), Browser(page.context.new_page(), 1280, 720)
     for browser in (first, second):
         browser.upload_video(frames, tmp_path / "clip.mp4")
         browser.wait_for("Click an object.")

@@ -95,6 +95,7 @@ def test_a_negative_click_without_a_mask_is_no_annotation(propagated):
     assert list(video.keyframes(click(video, first, 3, 3, is_negative=True))) == [0]
 
 
+@pytest.mark.slow
 def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path, monkeypatch):
     video, marks, _ = propagated
     marks = click(video, marks._replace(name="object 1"), 2, 1, is_negative=True)
@@ -119,6 +120,7 @@ def test_a_negative_click_removes_only_the_wrong_part_of_a_mask(propagated):
     assert mask[TRUTH[2] == 2].mean() < 0.1
 
 
+@pytest.mark.slow
 def test_clicks_and_propagation_run_on_a_gpu(propagated, gpu, tmp_path):
     video = open_clip(tmp_path, gpu)
     marks = click(video, click(video, Marks(), 0, 1).new_object(), 4, 2)

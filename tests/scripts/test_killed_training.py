@@ -27,7 +27,9 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
     options += ["--nworkers=0", "--device=cpu", "--precision=fp32", "--out_dir"]
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     processes = multiprocessing.get_context("forkserver")
-    processes.set_forkserver_preload(["train_base_model", "lib.training.run"])
+    # Each run would otherwise import these modules again, which takes longer than its training.
+    slow_imports = ["torch._dynamo", "torch.utils.tensorboard", "matplotlib.backends.backend_agg"]
+    processes.set_forkserver_preload(["train_base_model", "lib.training.run", *slow_imports])
 
     def last_step(folder):
         return max([line["step"] for line in read_log(folder / "log.jsonl")], default=0)

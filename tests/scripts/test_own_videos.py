@@ -112,6 +112,8 @@ def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch)
     write_video("reef", draw(2, (-1, 0, 1)), [1])
     for video, n_frames in [("bay", 6), ("reef", 3)] if paths else ():
         write_flow_files("videos/flow", video, n_frames, ".npy")
+    for name in ("train", "conclude"):  # Only the data of the run matters here.
+        monkeypatch.setattr(lib, name, lambda *_: None)
     data = training.main([*ON_VIDEOS, *paths, *ONE_STEP]).data
     dataset = pickle.loads(pickle.dumps(data.scored_set))  # as for a spawned worker
     trained = [image.extra for image in dataset]
@@ -167,6 +169,7 @@ def test_own_videos_train_with_the_recipe_of_adapt_on_upright_crops(monkeypatch)
     assert (recipe.vertical_flips, recipe.quarter_turns) == (False, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "is_varied"), [([], False), (["--recipe=cpu"], True)])
 def test_only_the_recipes_for_davis_recolor_and_enlarge_the_frames(options, is_varied, monkeypatch):
     write_videos()
@@ -187,6 +190,7 @@ def test_only_the_recipes_for_davis_recolor_and_enlarge_the_frames(options, is_v
     assert (max(map(len, frames)) > 1.3 * SHAPE[0]) == is_varied
 
 
+@pytest.mark.slow
 def test_a_new_network_is_compared_with_the_pretrained_flow_model():
     write_videos()
     run = training.main([*ON_VIDEOS, *ONE_STEP, "--init_weights=none"])
@@ -242,6 +246,7 @@ def test_a_depth_model_is_fine_tuned(capsys):
         assert re.search(message, fails_with(training.main, argv, capsys))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [

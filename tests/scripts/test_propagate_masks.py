@@ -133,6 +133,7 @@ def boxes(tmp_path_factory):
     return file, LinkedVideo(segmenter, lib.open_video(file), FrameFiles(), default_flow(segmenter)), masks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITERS)
 def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_added(name, boxes, monkeypatch):
     video, graph, masks = boxes

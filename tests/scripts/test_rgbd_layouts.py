@@ -83,6 +83,7 @@ def edge_of(labels):
     return np.median((labels == labels[SHAPE[0] // 2, 0]).sum(axis=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "command", "as_video"),
     [

@@ -146,6 +146,7 @@ def test_wrong_options(argv, message, capsys):
     assert message in fails_with(segment.main, argv, capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "options"),
     [

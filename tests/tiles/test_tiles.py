@@ -276,6 +276,7 @@ def test_an_option_that_needs_the_whole_image_gets_it():
     assert run("--focus", "50,60").n_measured == 300 * 340 // SIZE**2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -114,6 +114,7 @@ def test_the_frames_of_a_single_video_are_divided_but_not_disjoint():
     assert not data.is_disjoint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("n_images", "is_held_out", "is_too_few"), [(1, False, True), (4, True, True), (6, True, False)]
 )

@@ -43,6 +43,7 @@ def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
     assert [line["lr"] for line in read_log(tmp_path / "log/log.jsonl") if "lr" in line][-1] <= 0.0001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "unused"),
     [

@@ -28,6 +28,7 @@ def build_crops(kind, scenes, still_images=None, **recipe):
     return FusionCrops(scenes, Recipe(**recipe), model=model, scales=scales, still_images=still_images)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "base"), [("flow", "fast"), ("depth", "fast"), ("two", "fast"), ("depth", "contour")]
 )

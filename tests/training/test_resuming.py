@@ -5,14 +5,15 @@ import pstats
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
 import train_base_model
 import train_contours
 import train_optflow_composite_model
-from demo import make_videos
-from helpers import fails_with
+from demo.make_videos import draw_video
+from helpers import fails_with, write_frames
 from scenes import make_scenes, write_scenes
 
 SHORT = "--train_iter 2 --batchsize 1 --crop_size 48 --val_nspix 6 --nworkers 0 --device cpu"
@@ -50,11 +51,15 @@ def list_legacy_calls(main, argv):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.usefixtures("real_loading")
 def test_a_new_run_calls_nothing_in_legacy(name, request, tmp_path, monkeypatch):
     main, options = RUNS[name]
     if name == "videos":
-        monkeypatch.setattr(make_videos, "N_VIDEOS", {"train": 1, "val": 1})
-        make_videos.main(Path("videos"))
+        for seed, video in enumerate(("bay", "reef")):
+            images, masks = zip(*draw_video(np.random.default_rng(seed), (0, 1), (120, 160)), strict=True)
+            for folder, frames in (("images", images), ("masks", masks[:1])):
+                Path("videos", folder).mkdir(parents=True, exist_ok=True)
+                write_frames(Path("videos", folder, video), frames)
     if name == "davis":
         monkeypatch.chdir(request.getfixturevalue("davis_root"))
     called = list_legacy_calls(main, [*options.split(), f"--out_dir={tmp_path}/log"])
@@ -63,6 +68,7 @@ def test_a_new_run_calls_nothing_in_legacy(name, request, tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("real_loading")
 def test_only_an_earlier_run_is_resumed_through_legacy():
     main, options = RUNS["adapt"]
     main(options.split())

@@ -137,6 +137,7 @@ def make_segmenter(kind):
     return Segmenter(loaded.model.eval(), loaded.scales, merging=loaded.merging)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fast", "base", "adapted", "another detector"])
 def test_other_models_propagate_too(kind):
     assert worst_iou(VideoGraph(make_segmenter(kind), FRAMES[:5]).propagate({2: MASKS[2]}), MASKS[:5]) > 0.85
@@ -197,6 +198,7 @@ def test_a_keyframe_without_an_object_does_not_outvote_the_keyframe_with_it(grap
     assert worst_iou(found[1:], MASKS[1:]) > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[0, 13], [13, 25]])
 def test_an_object_that_is_occluded_in_a_keyframe_is_found_again(keys):
     frames, masks = make_clip(26, (64, 128), start=18)
