@@ -35,7 +35,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--bsds_root", type=existing_dir, required=True, help=text)
     text = "time these numbers of superpixels"
     parser.add_argument(
-        "--nspix", type=positive_int, nargs="+", default=[100, 500, 1000, 2000, 5000], help=text
+        "--nspix", type=positive_int, nargs="+", default=[200, 500, 1000, 2000, 5000], help=text
     )
     text = "resize the images to these longer sides, in pixels"
     parser.add_argument("--sides", type=positive_int, nargs="+", default=[240, 481, 960, 1920], help=text)

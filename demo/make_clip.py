@@ -3,9 +3,10 @@
 Examples:
   python demo/make_clip.py
 
-demo/horse.mp4 shows two seconds on grass, and writing it needs PyAV. demo/clip has three frames on gravel,
-and demo/clip_mask.png is the mask of the horse in the middle one. To update their flow, delete
-demo/optflow_dis_clip.h5 and run `python estimate_optflow.py --frames demo/clip --out_dir demo`.
+demo/horse.mp4 shows two seconds on grass, and writing it needs PyAV. demo/horse_masks holds the mask of its
+first frame. demo/clip has three frames on gravel, and demo/clip_mask.png is the mask of the horse in the
+middle one. To update their flow, delete demo/optflow_dis_clip.h5 and run
+`python estimate_optflow.py --frames demo/clip --out_dir demo`.
 """
 
 import argparse
@@ -81,6 +82,10 @@ def main(folder: Path = DEMO_DIR) -> None:
         Image.fromarray(frame).save(folder / "clip" / f"{frame_idx:05}.jpg", quality=92)
         if frame_idx == CLIP.n_frames // 2:
             Image.fromarray(255 * mask.astype(np.uint8)).save(folder / "clip_mask.png")
+
+    (folder / "horse_masks").mkdir(exist_ok=True)
+    _, mask = next(draw_video())
+    Image.fromarray(255 * mask.astype(np.uint8)).save(folder / "horse_masks" / "00000.png")
 
     import av  # optional dependency
 

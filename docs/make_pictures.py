@@ -1,6 +1,6 @@
 """Make the figures of the README and of docs/. The images are credited in benchmarks/README.md.
 
-python -m docs.make_pictures --davis_root DAVIS2016
+python -m docs.make_pictures --davis_root DAVIS2016 --davis2017_root DAVIS2017
 """
 
 import argparse
@@ -63,9 +63,9 @@ OUR_COLOR = "#d55e00"  # in plots
 
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
 TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
-# One of the two middle videos of DAVIS 2016 val, by the J of `fast_flow` in the output of
-# benchmarks.benchmark_propagation.
-MEDIAN_VIDEO, N_SUPERVOXELS = "car-shadow", 200
+# One of the two middle videos among the eight of DAVIS 2017 val with several objects, by the J&F of
+# `fast_flow` in benchmarks/results/propagation.csv.
+MEDIAN_VIDEO, N_SUPERVOXELS = "scooter-black", 20
 HANDLEBAR = slice(65, 245), slice(315, 615)  # rows and columns of the motorcycle image
 MIN_MOTORCYCLE_DISPARITY = 40  # pixels; separates the motorcycle from the shelves within HANDLEBAR
 COMPACTNESS_OPTIONS = {"pos_scale": (2, 30), "pos_scale_dist": (0.25, 4), "merge_pos_scale": (0, 4)}
@@ -218,13 +218,13 @@ def make_video() -> None:
 
 
 def make_animation(davis_root: Path) -> None:
-    """Make `video.webp`: a DAVIS video next to the overlays of its supervoxels and its propagated mask."""
+    """Make `video.webp`: a DAVIS 2017 video next to the overlays of its supervoxels and propagated masks."""
     video = davis_root.resolve() / "DAVIS/JPEGImages/480p" / MEDIAN_VIDEO
     first_mask = davis_root.resolve() / "DAVIS/Annotations/480p" / MEDIAN_VIDEO / "00000.png"
     sources = {
         "Input": video,
         f"{N_SUPERVOXELS} supervoxels": Path("supervoxels.mp4"),
-        "Mask propagated from the first frame": Path("propagated/overlay.mp4"),
+        "Masks propagated from the first frame": Path("propagated/overlay.mp4"),
     }
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         options = ["--flow", f"--supervoxels={N_SUPERVOXELS}", "--overlay=label_colors"]
@@ -412,10 +412,11 @@ def _save(figure: np.ndarray, name: str) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--davis_root", type=existing_dir, required=True, help="folder that contains DAVIS/")
+    for option, year in (("--davis_root", 2016), ("--davis2017_root", 2017)):
+        parser.add_argument(option, type=existing_dir, required=True, help=f"folder with DAVIS/ of {year}")
     args = parser.parse_args()
     make_comparisons(args.davis_root)
-    make_animation(args.davis_root)
+    make_animation(args.davis2017_root)
     make_rims()
     make_adaptation()
     make_fusion()

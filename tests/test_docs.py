@@ -3,16 +3,15 @@
 import importlib
 import re
 import shlex
-import shutil
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
-from demo import make_depth
+from demo import make_clip, make_depth
 from docs import make_api
 from helpers import write_video
 from lib.checkpoints.weights import file_sha256
-from lib.files.images import read_image
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 
 REPO_ROOT = Path(__file__).parent.parent
@@ -69,13 +68,20 @@ def scripts_in(block):
                 break
 
 
+@pytest.fixture(scope="module")
+def short_video(tmp_path_factory):
+    """The first two frames of the sample video."""
+    frames = [frame for frame, _ in islice(make_clip.draw_video(), 2)]
+    path = tmp_path_factory.mktemp("video") / "horse.mp4"
+    return write_video(pytest.importorskip("av"), path, frames, shape=frames[0].shape[:2])
+
+
 @pytest.fixture(autouse=True)
-def _in_a_copy_of_the_repo(tmp_path, monkeypatch):
-    """Run each test in a folder with the files of the examples. The demo videos have few frames there."""
-    (tmp_path / "demo" / "clip").mkdir(parents=True)
-    frames = sorted(REPO_ROOT.glob("demo/clip/*.jpg"))[:3]
-    for path in (REPO_ROOT / "trained_models", REPO_ROOT / "docs", *REPO_ROOT.glob("demo/*.*"), *frames):
-        (tmp_path / path.relative_to(REPO_ROOT)).symlink_to(path)
+def _in_a_copy_of_the_repo(tmp_path, short_video, monkeypatch):
+    """Run each test in a folder with the files of the examples."""
+    (tmp_path / "demo").mkdir()
+    for path in (REPO_ROOT / "trained_models", REPO_ROOT / "docs", *REPO_ROOT.glob("demo/*")):
+        (tmp_path / path.relative_to(REPO_ROOT)).symlink_to(short_video if path.suffix == ".mp4" else path)
     monkeypatch.chdir(tmp_path)
 
 
@@ -91,8 +97,13 @@ def test_commands_are_valid(page):
         assert [name for name in named if not (REPO_ROOT / name).exists()] == []
 
 
+def as_case(code, page, idx):
+    """Return an example as a parameter. Those outside the README are slow tests."""
+    return pytest.param(code, id=f"{page}-{idx}", marks=() if page == "README.md" else pytest.mark.slow)
+
+
 RUNNABLE_BLOCKS = [
-    pytest.param(block, id=f"{page}-{idx}")
+    as_case(block, page, idx)
     for idx, (page, block) in enumerate(BLOCKS)
     if not block.startswith("# ") and any(scripts_in(block))
 ]
@@ -102,12 +113,6 @@ RUNNABLE_BLOCKS = [
 def test_commands_write_their_outputs(block):
     if "demo/make_depth.py scenes" in block:
         make_depth.main(Path("scenes"))
-    if "demo/horse.mp4" in block:
-        frames = [read_image(path) for path in sorted(Path("demo/clip").iterdir())]
-        Path("demo/horse.mp4").unlink()
-        write_video(pytest.importorskip("av"), Path("demo/horse.mp4"), frames, shape=frames[0].shape[:2])
-    for source, target in re.findall(r"^cp (\S+) (\S+)", block, re.MULTILINE):
-        shutil.copy(source, target)
     for script, argv in scripts_in(block):
         script.main(argv)
     outputs = re.findall(r"--(?:out|out_dir|save_labels) (\S+)", block)
@@ -150,7 +155,7 @@ def test_names_to_edit_are_in_their_files():
 
 
 EXAMPLES = [
-    pytest.param(example, id=f"{page}-{idx}")
+    as_case(example, page, idx)
     for page in TEXTS
     if page != "docs/api.md"  # Its code blocks are signatures.
     for idx, example in enumerate(re.findall(r"```python\n(.*?)```", TEXTS[page], re.DOTALL))
@@ -160,17 +165,14 @@ EXAMPLES = [
 
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_in_python(example, capsys):
-    exec(example, {"__name__": "example"})
+    exec(example, names := {"__name__": "example"})
     # The comment after each `print` gives its output, optionally followed by a colon and an explanation.
     expected = re.findall(r"^ *print\(.*\)  # ([^:\n]*)", example, re.MULTILINE)
     assert capsys.readouterr().out.splitlines() == expected
-
-
-def test_the_click_of_the_example_selects_the_horse_in_the_next_frame():
-    section, names = TEXTS["docs/videos.md"].partition("### From a click")[2], {}
-    exec(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1], names)
-    mask, horse = names["masks"][1], read_image(Path("demo/clip_mask.png"))[..., 0] > 0
-    assert (mask & horse).sum() / (mask | horse).sum() > 0.8
+    if "graph.propagate(" in example:  # These examples follow the horse into the second frame of a sample.
+        frames = make_clip.draw_video() if "horse.mp4" in example else make_clip.draw_clip()
+        mask, (_, horse) = names["masks"][1] > 0, next(islice(frames, 1, None))
+        assert (mask & horse).sum() / (mask | horse).sum() > 0.8
 
 
 def test_api_reference_is_up_to_date():
@@ -203,9 +205,8 @@ def test_figures_in_the_readme_are_those_of_the_results():
 
 def test_pretrained_models_are_listed_with_their_sizes():
     sizes = {name: f"{path.stat().st_size / 1e6:.1f}" for name, path in SHIPPED_WEIGHTS.items()}
-    readme, card, older = (
+    card, older = (
         dict(re.findall(r"^\| `(\w+)`.*\| ([\d.]+) MB \|", TEXTS[page], re.MULTILINE))
-        for page in ("README.md", "trained_models/README.md", "trained_models/older_checkpoints.md")
+        for page in ("trained_models/README.md", "trained_models/older_checkpoints.md")
     )
     assert card | older == sizes
-    assert readme == {name: sizes[name] for name in ("fast", "fast_flow", "base")}

@@ -22,6 +22,12 @@ def test_sample_videos_are_those_of_the_generator():
             assert frame[horse].mean() == pytest.approx(frame[~horse].mean(), abs=5)
 
 
+def test_the_sample_mask_is_that_of_the_first_frame():
+    (file,) = (make_clip.DEMO_DIR / "horse_masks").iterdir()
+    assert file.stem == "00000"
+    np.testing.assert_array_equal(read_image(file)[..., 0] > 0, next(make_clip.draw_video())[1])
+
+
 def test_the_pages_give_the_settings_of_the_video_figures():
     assert make_pictures.TRACKING_OPTIONS in (make_pictures.DOCS_DIR / "videos.md").read_text("utf-8")
     readme = (make_pictures.REPO_ROOT / "README.md").read_text("utf-8")
