@@ -10,7 +10,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
-MAX_README_WORDS, MAX_MANUAL_WORDS = 1400, 16_800  # The manual is docs/ without the API reference.
+MAX_README_WORDS, MAX_CHANGELOG_WORDS = 1400, 1500
+MAX_MANUAL_WORDS = 15_500  # The manual is docs/ without the API reference.
 
 NONSTANDARD = (
     r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"
@@ -50,7 +51,11 @@ def find_problems() -> Iterator[str]:
             for term in find_terms(f"{NONSTANDARD}|{NONSTANDARD_IN_HELP}", text):
                 yield f"the help of {path.name}: replace {term!r} by the term of the field"
     manual = [path for path in ROOT.glob("docs/*.md") if path.name != "api.md"]
-    limits = ("README.md", [ROOT / "README.md"], MAX_README_WORDS), ("docs/", manual, MAX_MANUAL_WORDS)
+    limits = (
+        ("README.md", [ROOT / "README.md"], MAX_README_WORDS),
+        ("CHANGELOG.md", [ROOT / "CHANGELOG.md"], MAX_CHANGELOG_WORDS),
+        ("docs/", manual, MAX_MANUAL_WORDS),
+    )
     for name, pages, limit in limits:
         n_words = sum(len(page.read_text("utf-8").split()) for page in pages)
         if n_words > limit:
