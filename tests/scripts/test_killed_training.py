@@ -8,13 +8,19 @@ import time
 import pytest
 import torch
 
-import train_base_model
 from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
 from lib.training.run_folder import read_log
 from model import ContourNetwork
 
 N_KILLS = int(os.environ.get("N_KILLS", "2"))
 N_STEPS = 4 * N_KILLS
+PROGRAM = """
+import train_base_model
+from lib.training import run_folder
+
+run_folder.draw_training = lambda log, path: path.touch()  # as in conftest.py
+train_base_model.main(argv)
+"""
 
 
 @pytest.mark.integration
@@ -28,14 +34,14 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     processes = multiprocessing.get_context("forkserver")
     # Each run would otherwise import these modules again, which takes longer than its training.
-    slow_imports = ["torch._dynamo", "torch.utils.tensorboard", "matplotlib.backends.backend_agg"]
+    slow_imports = ["torch._dynamo", "torch.utils.tensorboard"]
     processes.set_forkserver_preload(["train_base_model", "lib.training.run", *slow_imports])
 
     def last_step(folder):
         return max([line["step"] for line in read_log(folder / "log.jsonl")], default=0)
 
     def train(folder, *, until=N_STEPS + 1):
-        process = processes.Process(target=train_base_model.main, args=([*options, str(folder)],))
+        process = processes.Process(target=exec, args=(PROGRAM, {"argv": [*options, str(folder)]}))
         process.start()
         while process.is_alive() and last_step(folder) < until:
             time.sleep(rng.uniform(0, 0.2))
