@@ -29,6 +29,7 @@ def agreement(labels, other):
     return shared.max(axis=1).sum() / labels.size
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=8, deadline=None, database=None)
 @given(
     st.permutations(range(6)),
@@ -75,6 +76,7 @@ def test_each_pixel_of_a_batch_can_be_a_superpixel():
     np.testing.assert_array_equal(labels.flatten(1), 4 * [range(35)])
 
 
+@pytest.mark.slow
 def test_only_the_results_grow_with_the_batch(monkeypatch):
     monkeypatch.setattr("lib.segmenter._CHUNK_PIXELS", 4 * 32 * 32)
     segmenter, peaks = load(), []

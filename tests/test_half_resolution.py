@@ -107,6 +107,7 @@ def test_doubling_keeps_every_region_connected(height, width, factor, seed):
     assert sorted(find_components(upsampled).labels) == list(range(labels.max() + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("image", "n_spixels"),
     [(IMAGE[:80, :120], 20), (IMAGE, 1500), (IMAGE.reshape(1, -1, 3), 20), (IMAGE[:1, :1], 1)],

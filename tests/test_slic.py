@@ -190,6 +190,7 @@ def masked_by_loop(features, mask, n_spixels, *, distance):
     return affinity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distance", DISTANCES)
 @pytest.mark.parametrize(("is_masked", "sample_step"), [(False, 1), (False, 2), (True, 2)])
 @pytest.mark.parametrize(("shape", "n_spixels"), [*SHAPES_AND_COUNTS, ((300, 451), 700)])

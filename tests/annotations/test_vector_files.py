@@ -36,6 +36,7 @@ def test_polygons_in_pixels_are_read_where_they_are_named(tmp_path):
     np.testing.assert_array_equal(image.annotations[0], LABELS + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crs", ["EPSG:32633", "EPSG:4326"])
 @pytest.mark.parametrize("suffix", [".gpkg", ".geojson", ".shp", ".kml", ".fgb"])
 def test_fields_on_the_ground_are_those_of_all_tiles(tmp_path, caplog, crs, suffix):

@@ -21,6 +21,7 @@ def _one_crop_per_step(monkeypatch):
     monkeypatch.setitem(train_contours.RECIPE, "contour_crops", 1)
 
 
+@pytest.mark.slow
 def test_contours_for_any_size_and_kind(device):
     network = ContourNetwork().eval().to(device)
     image = torch.randint(0, 256, (2, 3, 37, 50), dtype=torch.uint8)

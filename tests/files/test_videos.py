@@ -54,6 +54,7 @@ def test_trimmed_video_has_the_frames_that_are_shown(av, tmp_path):
     np.testing.assert_allclose([frame.mean() for frame in open_video(path, every=5).read()], greys[::5])
 
 
+@pytest.mark.slow
 def test_damaged_and_other_files_are_refused(av, tmp_path):
     whole = write_video(av, tmp_path / "whole.mp4", np.random.default_rng(0).integers(0, 256, 40))
     path = copy_packets(av, whole, tmp_path / "cut.mp4", start=10, movflags="faststart")

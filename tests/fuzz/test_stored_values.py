@@ -122,6 +122,7 @@ def test_a_damaged_model_starts_no_run(base_weights, written_bsds, tmp_path, cap
     assert not (tmp_path / "log").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("step", -3), ("validated_step", None), ("validated_step", 9)])
 def test_a_damaged_counter_leaves_the_run_unchanged(finished, tmp_path, capsys, name, value):
     folder = shutil.copytree(finished, tmp_path / "log")

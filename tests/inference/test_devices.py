@@ -124,6 +124,7 @@ def test_gpu_uses_extra_channels_like_a_cpu(name, gpu):
     assert agreement(on_gpu.labels, on_cpu.labels) >= 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["contour", "contour_composite", "flow"])
 def test_inference_needs_nothing_that_mps_lacks(name):
     image_rgb, labels = make_quadrants()

@@ -35,6 +35,7 @@ def read_polygons(path):
     return meta["crs"], shapely.from_wkb(geometry), dict(zip(meta["fields"], values, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tolerance", [0, 1.5])
 @pytest.mark.parametrize("georeference", [PIXELS, TURNED], ids=["pixels", "turned"])
 def test_polygons_and_their_statistics(tmp_path, georeference, tolerance):

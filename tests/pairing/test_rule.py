@@ -375,6 +375,7 @@ def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
             assert pair_truth([image], source).get(image) == together.get(image)
 
 
+@pytest.mark.slow
 def test_the_work_grows_linearly_with_the_number_of_scenes():
     def measure(n_scenes):
         images = [Path(f"rgb/scene{idx}/cam_{n}.jpg") for idx in range(n_scenes) for n in range(2)]

@@ -89,6 +89,7 @@ def test_merges_to_a_number_are_the_first_of_all(seed):
         np.testing.assert_array_equal(merge_graph(graph, n_regions).cut(n_regions), expected)
 
 
+@pytest.mark.slow
 def test_rounds_are_as_good_as_a_heap(device):
     labels, features = random_map(80, 121, 500, seed=0)
     tree = build_merge_tree(labels, features.to(device))

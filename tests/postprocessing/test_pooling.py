@@ -75,6 +75,7 @@ def test_unpool_equals_indexing(device):
     assert unpool(values.argmax(dim=2, keepdim=True), labels).dtype == torch.int64
 
 
+@pytest.mark.slow
 @reductions
 @pytest.mark.parametrize("size", [None, (3, 4)])
 def test_gradients(size, reduce):
@@ -94,6 +95,7 @@ def test_large_superpixels_under_autocast(dtype):
     torch.testing.assert_close(features.grad, torch.full_like(features, 16))
 
 
+@pytest.mark.slow
 @reductions
 def test_features_are_not_upsampled(reduce):
     sizes = []

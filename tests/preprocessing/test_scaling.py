@@ -264,6 +264,7 @@ def test_videos_are_scaled_from_their_stored_values(tmp_path, layout, gain):
     assert np.ptp(next(open_video(path).read())) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FAINT)
 def test_faint_images_are_segmented_like_the_original(segmenter, kind):
     assert color_error(segmenter(FAINT[kind], 60).labels) < 1.1 * color_error(segmenter(IMAGE, 60).labels)

@@ -159,6 +159,7 @@ def test_a_run_without_a_gain_keeps_the_initial_model(caplog):
     assert len(list(Path("log/overlays").iterdir())) == 3
 
 
+@pytest.mark.slow
 def test_own_videos_train_with_the_recipe_of_adapt_on_upright_crops(monkeypatch):
     write_videos()
     monkeypatch.setattr(lib, "train", lambda run: None)

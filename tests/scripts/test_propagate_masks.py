@@ -214,6 +214,7 @@ def test_an_interrupted_run_leaves_nothing_of_the_run_before(monkeypatch):
     assert [file.name for file in Path("out").rglob("*.*")] == ["0.png"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("video", ["clip", "clip.mp4"])
 def test_blank_masks_are_skipped_if_every_frame_has_a_mask(video):
     write_video(av, Path("clip.mp4"), FRAMES)

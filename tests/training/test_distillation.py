@@ -34,6 +34,7 @@ def test_the_recipe_trains_a_model_like_fast(run):
     assert model.feature_extract.shortcut.abs().sum() > 1
 
 
+@pytest.mark.slow
 def test_distillation_comes_first_and_learns(run):
     first, second, third = (line for line in read_log(run / "log.jsonl") if "loss" in line)
     assert [line["step"] for line in (first, second, third)] == [3, 6, 8]

@@ -47,6 +47,7 @@ def test_training_and_inference_give_the_network_the_same_input(kind, base):
         np.testing.assert_allclose(of_training, of_inference[0, :, :height, :width], rtol=2e-3, atol=2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["flow", "depth"])
 def test_the_labels_of_a_crop_lie_on_its_descriptors(kind):
     options = {"crop_size": 192, "batch_size": 1, "quarter_turns": True, "vertical_flips": True}
@@ -165,6 +166,7 @@ def test_synthetic_flow_separates_the_moved_object():
     assert np.median(asymmetries) < 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "is_recolored"), [("flow", True), ("depth", False)])
 def test_only_frames_with_flow_are_recolored(kind, is_recolored):
     red = make_scene(kind, (48, 64))._replace(image_rgb=np.full((48, 64, 3), (255, 0, 0), np.uint8))

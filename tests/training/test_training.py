@@ -81,6 +81,7 @@ def test_depth_in_place_of_flow(train, tmp_path):
     assert train(resume=tmp_path / "log/last_model.pth", n_steps=9).step == 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "save_minutes"),
     [(InputError("room 3 is damaged"), 15), (SystemExit("killed before the first log line"), 1e-9)],
@@ -227,6 +228,7 @@ def test_scores_of_other_samples_are_measured_again(train, tmp_path):
     assert train(resume=last_model).gains[RGB_ALONE] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_validation_sets_whose_names_start_alike(train):
     sets = {"rooms": Rooms(), "rooms_of_others": torch.utils.data.Subset(Rooms(), [1, 2])}
     training = train(validation_sets=sets, score="rooms_of_others_mean_iou")

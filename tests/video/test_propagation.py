@@ -71,6 +71,7 @@ def test_two_objects_of_one_color_keep_their_labels_when_they_cross():
         assert worst_iou(found[-3:] == label, labels[-3:] == label) > 0.8
 
 
+@pytest.mark.slow
 def test_an_object_that_leaves_does_not_jump_to_its_twin():
     steps = range(12)
     frames, labels = move_disks(
@@ -186,6 +187,7 @@ def test_a_fast_pan_is_followed_in_a_single_shot(caplog):
     assert worst_iou(graph.propagate({0: MASKS[0]}), MASKS[:6]) > 0.8
 
 
+@pytest.mark.slow
 def test_an_object_that_enters_later_is_found_from_its_entry():
     frames, masks = make_clip(14, start=-16)
     found = VideoGraph(SEGMENTER, frames).propagate({0: masks[0], 13: masks[13]})
@@ -223,6 +225,7 @@ def test_a_shot_without_a_mask_is_reported(ignore_label, expected, caplog):
     assert "frames 2 to 2 form a shot without a mask" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("noise", "blinks"), [(0, False), (0, True), (4, True)])
 def test_a_mask_does_not_drift_or_shrink_in_a_still_scene(noise, blinks):
     frames = astronaut()[60:124, 150:246] + np.random.default_rng(0).normal(0, noise, (10, 64, 96, 3))

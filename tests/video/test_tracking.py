@@ -188,6 +188,7 @@ def test_a_flow_model_gets_the_flow_from_the_previous_frame():
     assert with_flow < 0.7 * without
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_composite", [False, True])
 def test_depth_may_be_missing_in_some_frames(is_composite):
     base = segmenter = Segmenter.from_checkpoint(shipped_weights("fast"))
