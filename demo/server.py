@@ -2,6 +2,9 @@
 
 import logging
 import os
+import shutil
+import signal
+import sys
 import tempfile
 import time
 from argparse import Namespace
@@ -189,6 +192,18 @@ def serve(args: Namespace) -> NoReturn:
                 stop_flag.raise_if_set()
                 time.sleep(0.1)
         except Stop as stop:
-            status = 128 + stop.number
-    # A regular exit ends Gradio's threads wherever they are, and inside PyTorch that aborts the process.
-    os._exit(status)
+            exit_and_remove(folder, 128 + stop.number)
+
+
+def exit_and_remove(folder: str, status: int) -> NoReturn:
+    """End the program while Gradio's threads may still be computing, and remove the folder of their files.
+
+    A regular exit aborts the process if a thread is inside PyTorch, and a running thread can write new files
+    after the folder has been emptied. Replacing the program ends all threads before the removal starts.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # A second Ctrl-C must not interrupt the removal.
+    if sys.platform == "win32":  # Windows cannot replace a running program.
+        shutil.rmtree(folder, ignore_errors=True)
+        os._exit(status)
+    program = f"import shutil, sys; shutil.rmtree({folder!r}, ignore_errors=True); sys.exit({status})"
+    os.execv(sys.executable, [sys.executable, "-I", "-c", program])
