@@ -18,17 +18,16 @@ import h5py
 import numpy as np
 import pytest
 from PIL import Image
+from programs import REPO_ROOT, run_python
 
 import ssn_superpixels
 from helpers import make_quadrants
 from lib.runtime.importing import _PrefixingLoader, prefix_imports
 from scenes import make_clip
 
-REPO_ROOT = Path(__file__).parent.parent
-
 
 def run_apart(command, folder, search_path=""):
-    """Run Python in another folder, where only `search_path` is importable; return the lines it prints."""
+    """Run a new interpreter, for which only `search_path` is importable; return the lines that it prints."""
     environment = {**os.environ, "PYTHONPATH": str(search_path)}
     command = [sys.executable, *command]
     run = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
@@ -80,12 +79,12 @@ def test_installed_command(site, tmp_path):
     program = ["-c", f"from {command.module} import {command.attr}; {command.attr}()"]  # as pip's script
     (tmp_path / "photos").mkdir()
     Image.fromarray(make_quadrants()[0]).save(tmp_path / "photos" / "a.jpg")
-    lines = run_apart([*program, "photos", "--out", "overlays", "--nspix", "30"], tmp_path, site)
+    lines = run_python([*program, "photos", "--out", "overlays", "--nspix", "30"], tmp_path, site)
     assert lines[-1].startswith("1 images segmented, 0 skipped, 0 failed")
     assert (tmp_path / "overlays" / "a.png").is_file()
-    lines = run_apart([*program, "--save_labels", "cat.h5"], tmp_path, site)  # the demo image
+    lines = run_python([*program, "--save_labels", "cat.h5"], tmp_path, site)  # the demo image
     assert "200 superpixels requested, 200 measured" in lines[-1]
-    text = " ".join(run_apart(["-m", command.module, "--help_all"], tmp_path, site))
+    text = " ".join(run_python(["-m", command.module, "--help_all"], tmp_path, site))
     assert {"--base_model_weights", "--comp_model_weights", "--extra", "--optflow_data"} <= set(text.split())
 
 
@@ -97,7 +96,7 @@ def test_the_wheel_writes_supervoxels_and_propagates_a_mask(site, tmp_path):
         Image.fromarray(frame).save(tmp_path / f"clip/{idx}.png")
     Image.fromarray(masks[0]).save(tmp_path / "0.png")
     for command in ("segment clip --supervoxels 7 --save_labels a.h5", "propagate_masks clip --labels 0.png"):
-        run_apart(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
+        run_python(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
     with h5py.File(tmp_path / "a.h5") as file:
         assert len(np.unique(file["labels"])) == 7
     assert np.mean(np.array(Image.open(tmp_path / "propagated/masks/2.png")) == masks[2]) > 0.99
@@ -106,16 +105,17 @@ def test_the_wheel_writes_supervoxels_and_propagates_a_mask(site, tmp_path):
 @pytest.mark.integration
 def test_the_wheel_adapts_evaluates_and_classifies(site, tmp_path):
     def run(command):
-        return run_apart(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
+        return run_python(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
 
     assert "classify_superpixels" in " ".join(run("segment --help"))
     assert "-m ssn_superpixels.eval_base_model --bsds_root" in " ".join(run("eval_base_model --help"))
     run("demo.make_cells cells")
     for file in tmp_path.glob("cells/*/0[1-9].*"):
         file.unlink()
-    *log, advice = run("train_base_model --data_root cells/annotated --recipe adapt --train_iter 2")
+    options = "--data_root cells/annotated --recipe adapt --train_iter 1 --batchsize 1"
+    *log, advice = run(f"train_base_model {options}")
     assert any("model to python -m ssn_superpixels.classify_superpixels" in line for line in log)
-    run_apart(shlex.split(advice.rpartition(": ")[2])[1:], tmp_path, site)
+    run_python(shlex.split(advice.rpartition(": ")[2])[1:], tmp_path, site)
     assert (tmp_path / "log/overlays/00.png").is_file()
     options = "--data_root cells/annotated --base_model_weights log/best_model.pth"
     words = " ".join(run(f"eval_base_model {options} --limit 1")).split()
@@ -128,7 +128,7 @@ def editable(tmp_path_factory):
     """A clone with an edit that prints a line, and a folder with the files of its editable installation."""
     folder = tmp_path_factory.mktemp("editable")
     clone, site = folder / "José's clone", folder / "site"
-    skipped = shutil.ignore_patterns(".git", ".venv", ".tox", "*cache*", "log*", "docs", "tests")
+    skipped = shutil.ignore_patterns(".git", ".venv", ".tox", ".*cache", "log*", "docs", "tests")
     shutil.copytree(REPO_ROOT, clone, ignore=skipped)
     (wheel,) = run_apart(["-c", "import hatchling.build as b; print(b.build_editable('..'))"], clone)
     zipfile.ZipFile(folder / wheel).extractall(site)
@@ -154,7 +154,7 @@ def test_an_editable_installation_adds_one_module(editable):
 def test_an_editable_installation_follows_edits_next_to_modules_of_the_user(editable, tmp_path):
     for name in ("lib", "model", "inference_base_model"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('This module belongs to the user.')")
-    lines = run_apart(["-m", "ssn_superpixels.segment", "--nspix=20", "--out=a.png"], tmp_path, editable)
+    lines = run_python(["-m", "ssn_superpixels.segment", "--nspix=20", "--out=a.png"], tmp_path, editable)
     assert lines.count("edited") == 1
     assert (tmp_path / "a.png").is_file()
 
@@ -170,7 +170,7 @@ import pathlib, pickle
 segmenter, image = pickle.loads(pathlib.Path("task.pickle").read_bytes())
 print(segmenter(image, 12).n_measured)
 """
-    assert run_apart(["-c", program], tmp_path, request.getfixturevalue(installation))[-1] == "12"
+    assert run_python(["-c", program], tmp_path, request.getfixturevalue(installation))[-1] == "12"
 
 
 @pytest.mark.integration
@@ -184,7 +184,7 @@ assert model is ssn_superpixels.model
 assert lib.weights is ssn_superpixels.lib.checkpoints.weights
 print(first.__name__)
 """
-    assert run_apart(["-c", program], REPO_ROOT) == [f"ssn_superpixels.{first}"]
+    assert run_python(["-c", program], REPO_ROOT) == [f"ssn_superpixels.{first}"]
 
 
 @pytest.mark.parametrize(
@@ -253,13 +253,9 @@ def test_a_faulty_network_file_stops_no_other_model(site, tmp_path):
     networks = shutil.copytree(site, tmp_path / "site") / "ssn_superpixels/lib/networks"
     (networks / "broken.py").write_text("def (")
     (networks / "own.py").write_text("import lib.networks.layers\nprint('imported')")
-    command, environment = (
-        [sys.executable, "-m", "ssn_superpixels.segment"],
-        os.environ | {"PYTHONPATH": "site"},
-    )
-    run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
-    assert "imported" in run.stdout
-    assert "warning: lib/networks/broken.py cannot be imported (SyntaxError" in run.stdout
+    lines = run_python(["-m", "ssn_superpixels.segment"], tmp_path, "site")
+    assert "imported" in lines
+    assert "warning: lib/networks/broken.py cannot be imported (SyntaxError" in " ".join(lines)
 
 
 def test_a_segmenter_that_version_1_11_pickled_works():
@@ -295,7 +291,7 @@ with ProcessPoolExecutor(1, get_context("spawn")) as pool:
     in_worker = pool.submit(segmenter, image, 12).result()
 print(in_worker.n_measured, np.array_equal(in_worker.labels, segmenter(image, 12).labels))
 """
-    assert run_apart(["-c", program], tmp_path) == ["12 True"]
+    assert run_python(["-c", program], tmp_path) == ["12 True"]
 
 
 def test_a_checkout_needs_what_the_package_needs():

@@ -1,14 +1,11 @@
 """A TIFF movie gives the same frames in every form, with the values of its pages as still images."""
 
-import subprocess
-import sys
-from pathlib import Path
-
 import numpy as np
 import pytest
 import tifffile
 from hypothesis import given, settings, strategies as st
 from PIL import Image
+from programs import REPO_ROOT, run_python
 
 from lib.files.images import read_image
 from lib.files.stacks import open_stack
@@ -80,7 +77,7 @@ from lib.files.videos import open_video
 for name in sys.argv[1:]:
     numpy.save(name, [frame.colors for frame in open_video(pathlib.Path(name)).read_raw()])
 """
-    subprocess.run([sys.executable, "-c", program, *expected], check=True, cwd=Path(__file__).parents[2])
+    run_python(["-c", program, *expected], REPO_ROOT)
     for path, frames in expected.items():
         np.testing.assert_array_equal(np.load(f"{path}.npy"), frames)
 

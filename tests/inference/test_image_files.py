@@ -4,8 +4,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 import time
 
@@ -13,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from programs import start_python
 
 import inference_base_model
 from helpers import full_disk, make_quadrants
@@ -274,14 +273,15 @@ def test_stopped_run_leaves_whole_files(photos, tmp_path, number):
     Image.open(photos / "a.png").resize((920, 600)).save(photos / "0.jpg")
     for idx in range(1, 200):
         (photos / f"{idx}.jpg").write_bytes((photos / "0.jpg").read_bytes())
-    command = [sys.executable, cli.REPO_ROOT / "inference_base_model.py", "--base_model_weights=none"]
+    command = [cli.REPO_ROOT / "inference_base_model.py", "--base_model_weights=none"]
     command += ["--image=photos", "--out=o", "--save_labels=o", "--save_annotations=all.json"]
-    process = subprocess.Popen(command, cwd=tmp_path)
+    process = start_python(command, tmp_path)
     while len(files_below(tmp_path / "o")) < 5:
-        assert process.poll() is None
+        assert process.is_alive()
         time.sleep(0.05)
     os.kill(process.pid, number)
-    assert process.wait(60) == 128 + number
+    process.join(60)
+    assert process.exitcode == 128 + number
     written = [file for file in files_below(tmp_path / "o") if file != ".lock"]
     assert 4 <= len(written) < 400
     for name in {name.rpartition(".")[0] for name in written}:

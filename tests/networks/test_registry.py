@@ -4,13 +4,13 @@ import importlib
 import re
 import shlex
 import shutil
-import subprocess
 import sys
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from programs import run_python
 from torch import nn
 
 import eval_optflow_composite_model
@@ -188,7 +188,7 @@ def test_the_example_of_the_manual(bsds_root, tmp_path):
         shutil.copy(REPO_ROOT / name, tmp_path)
     (tmp_path / source.splitlines()[0].removeprefix("# ")).write_text(source)
     _, *words = shlex.split(command, comments=True)
-    subprocess.run([sys.executable, *words, *SHORT.split(), "--train_iter=3"], cwd=tmp_path, check=True)
+    run_python([*words, *SHORT.split(), "--train_iter=3"], tmp_path)
     checkpoint = read_checkpoint(tmp_path / "log_plain/best_model.pth")
     assert (checkpoint["model_args"]["architecture"], checkpoint["step"]) == ("plain", 3)
 
@@ -229,10 +229,12 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
 
 
 @pytest.mark.integration
-def test_an_adapted_model_with_that_network_exports(plain_fusion, tmp_path):
+def test_an_adapted_model_with_that_network_exports(plain_fusion, tmp_path, monkeypatch):
+    programs, load = [], torch.export.load  # The script reads its file, which takes too long to repeat.
+    monkeypatch.setattr(torch.export, "load", lambda file: programs.append(load(file)) or programs[-1])
     loaded = lib.build_adapted_model(load_model("fast"), fusion_architecture="plain")
     torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")
     assert export_model.main([f"--weights={tmp_path}/own.pth", f"--out={tmp_path}/own.pt2"])[2] < 1e-2
     expected = Segmenter.from_checkpoint(tmp_path / "own.pth").features(make_quadrants(45, 70)[0], 9)
-    found = torch.export.load(tmp_path / "own.pt2").module()(expected[:, 15:20])
+    found = programs[0].module()(expected[:, 15:20])
     torch.testing.assert_close(found, expected, rtol=1e-3, atol=0.05)

@@ -11,6 +11,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 import torch
+from programs import run_python
 from torch import backends
 from torch.torch_version import TorchVersion
 
@@ -49,8 +50,7 @@ def test_full_precision_holds_until_the_last_block_ends():
 @needs_switches
 @pytest.mark.skipif(sys.platform != "linux", reason="forks, because PyTorch cannot reset its switches")
 def test_full_precision_leaves_no_trace_in_the_switches():
-    program = Path(__file__).with_name("precision_program.py")
-    subprocess.run([sys.executable, program], env={**os.environ, "PYTHONPATH": cli.REPO_ROOT}, check=True)
+    run_python([Path(__file__).with_name("precision_program.py")], cli.REPO_ROOT, cli.REPO_ROOT)
 
 
 def test_only_scripts_change_allocator_settings(monkeypatch):
@@ -100,8 +100,7 @@ part = volume[::1000].copy()  # lies behind it
 del volume
 print(held() - before)
 """
-    run = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, cwd=cli.REPO_ROOT)
-    assert float(run.stdout) < 100  # of 400 MB
+    assert float(run_python(["-c", program], cli.REPO_ROOT)[-1]) < 100  # of 400 MB
 
 
 def test_device_precision_and_workers():

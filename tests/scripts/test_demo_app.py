@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -13,6 +14,7 @@ import zipfile
 import numpy as np
 import pytest
 from PIL import Image
+from programs import run_python
 
 from demo.commands import NO_COMMAND
 from demo.notices import HOLES_LABEL
@@ -29,10 +31,19 @@ with socket.socket() as free:
     free.bind(("127.0.0.1", 0))
     PORT = free.getsockname()[1]
 ADDRESS = f"http://127.0.0.1:{PORT}/"
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+BROWSERS = "chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"  # The first is fastest.
+CHROMIUM = next(filter(None, map(shutil.which, BROWSERS)), None)
 # A module that Python imports at its start: it refuses, and notes, whatever is not for this machine.
+# After SIGUSR1, a thread acts like a request that never ends.
 GUARD = """
-import os, sys
+import os, signal, sys, threading
+
+def compute_and_write():
+    import torch
+
+    while True:
+        torch.ones(200, 200).matmul(torch.ones(200, 200))
+        os.makedirs(os.path.join(os.environ["GRADIO_TEMP_DIR"], "busy"), exist_ok=True)
 
 def refuse(event, arguments):
     if event in ("socket.connect", "socket.sendto"):
@@ -47,10 +58,17 @@ def refuse(event, arguments):
         raise OSError(f"{host} is elsewhere")
 
 sys.addaudithook(refuse)
+signal.signal(signal.SIGUSR1, lambda *_: threading.Thread(target=compute_and_write, daemon=True).start())
 """
 # Keep the browser from downloading updates, and from reaching any other host.
 OFFLINE = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
 OFFLINE.append("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+# Without a GPU, drawing the animations of a waiting page takes as long as the work that it waits for.
+NO_ANIMATIONS = """
+const sheet = new CSSStyleSheet();
+sheet.replaceSync("*, ::before, ::after { animation: none !important; transition: none !important }");
+document.adoptedStyleSheets = [sheet];
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -76,15 +94,21 @@ def server_folder(tmp_path_factory):
     try:
         assert process.stdout.readline() == f"page at {ADDRESS}, Ctrl-C stops it\n"
         yield folder
-        client = gradio_client.Client(ADDRESS, verbose=False)
-        submit(client, cli.REPO_ROOT / "demo/cat.jpg", weights=shipped_weights("base"), count=2000)
-        time.sleep(0.5)
+        process.send_signal(signal.SIGUSR1)
+        wait_until(lambda: list(folder.glob("*/busy")))
         process.terminate()
         assert process.wait(60) == 128 + signal.SIGTERM
         assert not list(folder.glob("superpixels_page_*"))
         assert not elsewhere.exists(), elsewhere.read_text()
     finally:
         process.kill()
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
 
 
 def submit(client, image, second=None, weights=None, *, channels="RGB", count=30, level=30, file="label map"):
@@ -112,7 +136,7 @@ def ask():
 def run_command(command, folder):
     """Run a command of the page in a folder that has the uploads."""
     command = re.sub(r"(?<=^python )|(?=trained_models/)", f"{cli.REPO_ROOT}/", command)
-    subprocess.run(command.replace("python", sys.executable, 1), shell=True, cwd=folder, check=True)
+    run_python(shlex.split(command)[1:], folder)
 
 
 def test_level_and_command_of_two_frames(ask, tmp_path):
@@ -178,7 +202,9 @@ def context():
         pytest.skip("needs Chromium")
     playwright.expect.set_options(timeout=60_000)  # milliseconds, on a machine under load
     with playwright.sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=CHROMIUM, args=OFFLINE).new_context()
+        context = driver.chromium.launch(executable_path=CHROMIUM, args=OFFLINE).new_context()
+        context.add_init_script(NO_ANIMATIONS)
+        yield context
 
 
 @pytest.fixture
@@ -548,10 +574,7 @@ def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
     """Its propagation can be cancelled, and its files and its graph end with the visit or the next file."""
 
     def wait_for_open_videos(expected):
-        deadline = time.monotonic() + 60
-        while len(list(server_folder.glob("*/*/frames"))) != expected:
-            assert time.monotonic() < deadline
-            page.wait_for_timeout(100)
+        wait_until(lambda: len(list(server_folder.glob("*/*/frames"))) == expected)
 
     frames = np.tile(make_two_disks(10)[0], (20, 1, 1, 1))
     first, second = Browser(page, 1280, 720), Browser(page.context.new_page(), 1280, 720)

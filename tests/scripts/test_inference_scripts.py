@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from programs import run_python
 from skimage.measure import label
 
 import inference_base_model
@@ -46,9 +47,9 @@ def test_wrong_options_are_answered_before_pytorch_is_loaded():
 @pytest.mark.integration
 def test_the_demo_needs_no_option_and_flow_helps(here):
     script = REPO_ROOT / "inference_optflow_composite_model.py"
-    run = subprocess.run([sys.executable, script, "--save_labels=l.npy"], capture_output=True, text=True)
-    assert "frame 1: flow to the next and to the previous frame" in run.stdout, run.stderr
-    assert "200 superpixels requested, 200 measured" in run.stdout
+    printed = " ".join(run_python([script, "--save_labels=l.npy"], here))
+    assert "frame 1: flow to the next and to the previous frame" in printed
+    assert "200 superpixels requested, 200 measured" in printed
     assert (here / "results.png").is_file()
     frame = np.asarray(Image.open(DEMO / "clip/00001.jpg"))
     horse = (np.asarray(Image.open(DEMO / "clip_mask.png")) > 0).astype(int)

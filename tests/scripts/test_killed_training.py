@@ -1,13 +1,14 @@
 """Trainings that are killed go on where they were; N_KILLS=20 in the environment kills more often."""
 
-import multiprocessing
 import os
 import random
 import time
 
 import pytest
 import torch
+from programs import REPO_ROOT, start_python
 
+import train_base_model
 from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
 from lib.training.run_folder import read_log
 from model import ContourNetwork
@@ -15,11 +16,14 @@ from model import ContourNetwork
 N_KILLS = int(os.environ.get("N_KILLS", "2"))
 N_STEPS = 4 * N_KILLS
 PROGRAM = """
+import torch
 import train_base_model
 from lib.training import run_folder
 
-run_folder.draw_training = lambda log, path: path.touch()  # as in conftest.py
-train_base_model.main(argv)
+# Both lines save time, as in conftest.py.
+run_folder.draw_training = lambda log, path: path.touch()
+torch.serialization.set_crc32_options(False)
+train_base_model.main()
 """
 
 
@@ -32,24 +36,19 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
     options += [f"--train_iter={N_STEPS}", "--test_interval=4", "--val_nspix=12", "--log_interval=1"]
     options += ["--nworkers=0", "--device=cpu", "--precision=fp32", "--out_dir"]
     whole, killed = tmp_path / "whole", tmp_path / "killed"
-    processes = multiprocessing.get_context("forkserver")
-    # Each run would otherwise import these modules again, which takes longer than its training.
-    slow_imports = ["torch._dynamo", "torch.utils.tensorboard"]
-    processes.set_forkserver_preload(["train_base_model", "lib.training.run", *slow_imports])
 
     def last_step(folder):
         return max([line["step"] for line in read_log(folder / "log.jsonl")], default=0)
 
     def train(folder, *, until=N_STEPS + 1):
-        process = processes.Process(target=exec, args=(PROGRAM, {"argv": [*options, str(folder)]}))
-        process.start()
+        process = start_python(["-c", PROGRAM, *options, folder], REPO_ROOT)
         while process.is_alive() and last_step(folder) < until:
             time.sleep(rng.uniform(0, 0.2))
         process.kill()
         process.join()
 
     rng = random.Random(0)
-    train(whole)
+    train_base_model.main([*options, str(whole)])
     for _ in range(N_KILLS):
         train(killed, until=last_step(killed) + rng.randint(1, 3))
         step, stored = last_step(killed), read_checkpoint(killed / "last_model.pth")["step"]

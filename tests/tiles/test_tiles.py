@@ -3,6 +3,7 @@
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import dask
@@ -12,6 +13,7 @@ import pytest
 import tifffile
 import torch
 from PIL import Image
+from programs import REPO_ROOT, start_python
 from skimage.data import astronaut
 from skimage.measure import label
 
@@ -345,8 +347,16 @@ def test_a_cluster_gives_the_same_labels_although_a_worker_is_killed():
 
     tifffile.imwrite("a.tif", IMAGE)
     run("--save_labels=local.tif", model="fast")
-    settings = {"host": "127.0.0.1", "dashboard_address": None, "threads_per_worker": 1}
-    with LocalCluster(n_workers=2, **settings) as cluster, Client(cluster, set_as_default=False) as client:
+    settings = {"host": "127.0.0.1", "dashboard_address": None, "n_workers": 0}
+    with (
+        LocalCluster(**settings) as cluster,
+        Client(cluster, set_as_default=False) as client,
+        ExitStack() as stack,
+    ):
+        worker = ["-m", "dask", "worker", cluster.scheduler_address, "--host=127.0.0.1", "--nthreads=1"]
+        for _ in range(2):
+            stack.callback(start_python([*worker, "--no-nanny", "--no-dashboard"], REPO_ROOT).kill)
+        client.wait_for_workers(2, timeout=60)
         pids, killer = client.run(os.getpid), Killer()
         cluster.scheduler.add_plugin(killer)
         run(

@@ -1,0 +1,73 @@
+"""Run Python programs in other processes, without importing PyTorch again for each.
+
+The processes are forked from a server that has imported other packages, but nothing of this project. A test
+of what a program imports, or of how the interpreter exits, needs `subprocess` instead.
+"""
+
+import gc
+import multiprocessing
+import os
+import runpy
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import ModuleType
+
+REPO_ROOT = Path(__file__).parent.parent
+# Both methods pickle the arguments of a process. Windows can only spawn, and imports everything again.
+CONTEXT = multiprocessing.get_context("spawn" if sys.platform == "win32" else "forkserver")
+CONTEXT.set_forkserver_preload(
+    [
+        *("torch._dynamo", "torch.utils.tensorboard", "matplotlib.figure", "h5py", "scipy.io", "scipy.stats"),
+        *("scipy.ndimage", "scipy.sparse.csgraph"),
+    ]
+)
+
+
+def start_python(arguments, folder, search_path=None, output=None):
+    """Start `python ARGUMENTS` in a folder, and return the process.
+
+    `search_path` acts as PYTHONPATH, and the file `output` gets all that the program prints.
+    """
+    arguments = [str(each) for each in arguments]
+    process = CONTEXT.Process(target=_run, args=(arguments, folder, search_path, output, dict(os.environ)))
+    process.start()
+    return process
+
+
+def run_python(arguments, folder, search_path=None):
+    """Run `python ARGUMENTS` in a folder, check that it succeeds, and return the lines that it prints."""
+    with TemporaryDirectory() as temporary:
+        output = Path(temporary, "output.txt")
+        process = start_python(arguments, folder, search_path, output)
+        process.join()
+        printed = output.read_text()
+    assert process.exitcode == 0, printed
+    return printed.splitlines()
+
+
+def _run(arguments, folder, search_path, output, environment):
+    """Prepare this process as the interpreter would, and run a command (-c), a module (-m) or a script."""
+    gc.freeze()  # A garbage collection would copy the memory of all preloaded packages.
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    multiprocessing.set_start_method(None, force=True)
+    if output:
+        with open(output, "w") as file:
+            os.dup2(file.fileno(), sys.stdout.fileno())
+            os.dup2(file.fileno(), sys.stderr.fileno())
+    first, *rest = arguments
+    own_folders = [Path.cwd() if first in ("-c", "-m") else Path(first).resolve().parent, search_path]
+    installed = [each for each in sys.path if each not in ("", str(REPO_ROOT), str(REPO_ROOT / "tests"))]
+    sys.path[:] = [*(os.path.abspath(each) for each in own_folders if each), *installed]
+    if first == "-c":
+        sys.argv = [first, *rest[1:]]
+        sys.modules["__main__"] = ModuleType("__main__")
+        exec(rest[0], vars(sys.modules["__main__"]))
+    elif first == "-m":
+        sys.argv = rest
+        runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = arguments
+        runpy.run_path(first, run_name="__main__")
