@@ -42,20 +42,19 @@ def build_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def main(argv: Sequence[str] | None = None) -> dict[tuple[int, int], float]:
-    """Print a table, and return the ratio of the times for each side and number of superpixels."""
+def main(argv: Sequence[str] | None = None) -> None:
+    """Print a table with the ratio of the times for each side and number of superpixels."""
     args = build_parser().parse_args(argv)
     originals = [read_image(file) for file in BSDSDataset(args.bsds_root, "test").image_files[:N_IMAGES]]
-    methods, ratios = load_methods([DEFAULT_MODEL, "slic"]), {}
+    methods = load_methods([DEFAULT_MODEL, "slic"])
     print(f"| longer side | {' | '.join(map(str, args.nspix))} |")
     print("| ---: |" + " ---: |" * len(args.nspix))
     for side in args.sides:
-        images = [resize_to_side(image_rgb, side) for image_rgb in originals]
+        images, ratios = [resize_to_side(image_rgb, side) for image_rgb in originals], []
         for n_spixels in args.nspix:
             _, seconds = measure_times(methods, images, n_spixels, N_ROUNDS)
-            ratios[side, n_spixels] = float(np.median(np.divide(seconds[DEFAULT_MODEL], seconds["slic"])))
-        print(f"| {side} | {' | '.join(f'{ratios[side, count]:.1f}' for count in args.nspix)} |", flush=True)
-    return ratios
+            ratios.append(np.median(np.divide(seconds[DEFAULT_MODEL], seconds["slic"])))
+        print(f"| {side} | {' | '.join(f'{ratio:.1f}' for ratio in ratios)} |", flush=True)
 
 
 if __name__ == "__main__":
