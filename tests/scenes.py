@@ -8,6 +8,8 @@ from skimage.data import astronaut, gravel
 
 from lib.datasets.base import SegmentedImage
 
+ASTRONAUT, GRAVEL = astronaut(), gravel()
+
 
 def make_scene(kind="rgb", shape=(96, 128), seed=0):
     """Return an image with a disk, whose label is 1. `kind` says what shows the disk, and `seed` moves it.
@@ -18,7 +20,7 @@ def make_scene(kind="rgb", shape=(96, 128), seed=0):
     rng, (rows, cols) = np.random.default_rng(seed), np.indices(shape)
     center = np.multiply(shape, (1 / 2, 1 / 3) if seed == 0 else rng.uniform(0.3, 0.7, 2))
     disk = np.hypot(rows - center[0], cols - center[1]) < shape[0] / 4
-    image_rgb, depth = astronaut()[: shape[0], : shape[1]].copy(), np.where(disk, 1.0, 4 - rows / shape[0])
+    image_rgb, depth = ASTRONAUT[: shape[0], : shape[1]].copy(), np.where(disk, 1.0, 4 - rows / shape[0])
     if kind == "rgb":
         image_rgb[disk] = 250, 20, 20
     elif kind == "texture":
@@ -49,7 +51,7 @@ def write_scenes(root, scenes):
 def make_clip(n_frames, shape=(64, 96), *, start=24):
     """Return frames and masks of a red disk that moves right from the column `start`, by 3 pixels."""
     rows, cols = np.indices(shape)
-    ground = np.uint8(gravel()[rows % 512, cols % 512, None] * (0.3, 0.4, 0.3) + 40)
+    ground = np.uint8(GRAVEL[rows % 512, cols % 512, None] * (0.3, 0.4, 0.3) + 40)
     masks = np.stack(
         [np.hypot(rows - shape[0] / 2, cols - start - 3 * idx) < shape[0] / 5 for idx in range(n_frames)]
     )
@@ -66,14 +68,14 @@ def make_two_disks(n_frames):
     disks = np.hypot(rows - 30, cols - 30 - 3 * idx) < 16, np.hypot(rows - 68, cols - 130 + 3 * idx) < 16
     labels = np.select([*disks, (abs(rows - 20) < 11) & (abs(cols - 130) < 11)], [1, 2, 3])
     colors = np.array([(50, 80, 50), (190, 30, 20), (20, 40, 190), (190, 180, 30)])
-    texture = gravel()[rows, cols + np.choose(labels, [0, 100 - 3 * idx, 200 + 3 * idx, 0])] // 4
+    texture = GRAVEL[rows, cols + np.choose(labels, [0, 100 - 3 * idx, 200 + 3 * idx, 0])] // 4
     return np.uint8(colors[labels] + texture[..., None]), labels
 
 
 def move_disks(paths, shape=(96, 160), radius=13):
     """Return frames and labels of equal red disks, given the (row, column) of each one in each frame."""
     rows, cols = np.indices(shape)
-    ground = np.uint8(gravel()[rows % 512, cols % 512, None] * (0.3, 0.4, 0.3) + 40)
+    ground = np.uint8(GRAVEL[rows % 512, cols % 512, None] * (0.3, 0.4, 0.3) + 40)
     frames, labels = np.stack(len(paths[0]) * [ground]), np.zeros((len(paths[0]), *shape), np.uint8)
     for label, path in enumerate(paths, 1):
         for idx, center in enumerate(path):

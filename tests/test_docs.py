@@ -68,20 +68,20 @@ def scripts_in(block):
                 break
 
 
-@pytest.fixture(scope="module")
-def short_video(tmp_path_factory):
-    """The first two frames of the sample video."""
-    frames = [frame for frame, _ in islice(make_clip.draw_video(), 2)]
-    path = tmp_path_factory.mktemp("video") / "horse.mp4"
-    return write_video(pytest.importorskip("av"), path, frames, shape=frames[0].shape[:2])
+def shorten_video(code):
+    """Replace the sample video by its first two frames, if an example uses it."""
+    if "demo/horse.mp4" in code:
+        frames, path = [frame for frame, _ in islice(make_clip.draw_video(), 2)], Path("demo/horse.mp4")
+        path.unlink()  # It is a link to the real file.
+        write_video(pytest.importorskip("av"), path, frames, shape=frames[0].shape[:2])
 
 
 @pytest.fixture(autouse=True)
-def _in_a_copy_of_the_repo(tmp_path, short_video, monkeypatch):
+def _in_a_copy_of_the_repo(tmp_path, monkeypatch):
     """Run each test in a folder with the files of the examples."""
     (tmp_path / "demo").mkdir()
     for path in (REPO_ROOT / "trained_models", REPO_ROOT / "docs", *REPO_ROOT.glob("demo/*")):
-        (tmp_path / path.relative_to(REPO_ROOT)).symlink_to(short_video if path.suffix == ".mp4" else path)
+        (tmp_path / path.relative_to(REPO_ROOT)).symlink_to(path)
     monkeypatch.chdir(tmp_path)
 
 
@@ -111,6 +111,7 @@ RUNNABLE_BLOCKS = [
 
 @pytest.mark.parametrize("block", RUNNABLE_BLOCKS)
 def test_commands_write_their_outputs(block):
+    shorten_video(block)
     if "demo/make_depth.py scenes" in block:
         make_depth.main(Path("scenes"))
     for script, argv in scripts_in(block):
@@ -165,14 +166,19 @@ EXAMPLES = [
 
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_in_python(example, capsys):
+    shorten_video(example)
     exec(example, names := {"__name__": "example"})
     # The comment after each `print` gives its output, optionally followed by a colon and an explanation.
     expected = re.findall(r"^ *print\(.*\)  # ([^:\n]*)", example, re.MULTILINE)
     assert capsys.readouterr().out.splitlines() == expected
-    if "graph.propagate(" in example:  # These examples follow the horse into the second frame of a sample.
+    if ".propagate(" in example:  # These examples follow the horse into the second frame of a sample.
         frames = make_clip.draw_video() if "horse.mp4" in example else make_clip.draw_clip()
         mask, (_, horse) = names["masks"][1] > 0, next(islice(frames, 1, None))
         assert (mask & horse).sum() / (mask | horse).sum() > 0.8
+
+
+def test_the_masks_of_two_examples_are_checked():
+    assert sum(".propagate(" in example.values[0] for example in EXAMPLES) >= 2
 
 
 def test_api_reference_is_up_to_date():

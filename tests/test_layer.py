@@ -128,6 +128,7 @@ def test_a_copy_saves_the_source_with_its_own_weights(layer, tmp_path, name):
 @pytest.mark.integration
 @NEEDS_FULL_GRAPH
 def test_the_layer_compiles_to_one_graph(layer):
+    layer.model.n_iter = 2  # Further iterations repeat the same graph.
     compiled = torch.compile(copy.deepcopy(layer).train(), backend="aot_eager", fullgraph=True)
     for each in (layer.train(), compiled):
         reconstruction_loss(each, IMAGES).backward()

@@ -19,7 +19,7 @@ def make_features(shape, *, batch=2, channels=4, dtype=torch.float64):
 @NEEDS_FULL_GRAPH
 def test_a_program_with_the_clustering_in_it_can_be_compiled(is_masked):
     def reconstruct(features, mask):
-        return slic(features, 12, mask=mask).reconstruct(features)
+        return slic(features, 12, n_iter=2, mask=mask).reconstruct(features)
 
     compiled = torch.compile(reconstruct, backend="eager", fullgraph=True)
     for shape in ((20, 31), (24, 30)):

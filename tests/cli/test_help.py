@@ -16,15 +16,20 @@ from helpers import make_quadrants, write_flo, write_video
 from lib import cli
 from lib.datasets import davis
 from lib.optflow.archive import write_flow_archive
+from lib.training import propagation_clips
 
 SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(" in path.read_text()]
 BENCHMARKS = [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
-# The tests of these scripts run commands like their examples, which take too long to repeat.
-LONG_SCRIPTS = [name for name in SCRIPTS if name.startswith(("train_", "export_"))]
 GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth", "demo.make_videos"]
 
 # These options are appended to the examples of a script, so that they finish in a moment.
+_TRAINING = "--train_iter 1 --batchsize 1 --crop_size 32 --nspix 4 --nworkers 0"
+_SPLITS = "--davis_train_split train.txt --davis_val_split videos.txt"
 SHORTENED = {
+    "train_base_model": _TRAINING,
+    "train_optflow_composite_model": f"{_TRAINING} {_SPLITS}",
+    "train_contours": "--train_iter 1 --nworkers 0",
+    "train_propagation": "--n_clips 1 --train_iter 1",
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
@@ -121,21 +126,12 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     write_video(pytest.importorskip("av"), Path("clip.mp4"), [image_rgb] * 2, shape=(60, 92))
 
 
-@pytest.mark.usefixtures("_example_files")
-@pytest.mark.parametrize("script", LONG_SCRIPTS)
-def test_long_examples_are_valid(script):
-    module = importlib.import_module(script)
-    for example in module.EXAMPLES:
-        argv = shlex.split(example.partition("%(prog)s")[2])
-        args = module.build_parser().parse_args(argv)
-        assert {word[2:] for word in argv if word.startswith("--")} <= vars(args).keys()
-
-
-@pytest.mark.usefixtures("_example_files", "short_search")
+@pytest.mark.usefixtures("_example_files", "short_search", "no_verdict")
 @pytest.mark.parametrize(
     "script",
     [
-        *(pytest.param(name, marks=pytest.mark.integration) for name in SCRIPTS if name not in LONG_SCRIPTS),
+        # tests/scripts/test_export_model.py runs the examples of that script.
+        *(pytest.param(name, marks=pytest.mark.integration) for name in SCRIPTS if name != "export_model"),
         *(pytest.param(name, marks=pytest.mark.benchmark) for name in BENCHMARKS),
     ],
 )
@@ -144,6 +140,8 @@ def test_examples_run(script, monkeypatch):
     if script == "benchmarks.benchmark_gpu":
         monkeypatch.setattr(module, "FRAME", (60, 92))
         monkeypatch.setattr(module, "N_REPEATS", 1)
+    if script == "train_propagation":
+        monkeypatch.setattr(propagation_clips, "_SIZE", np.array([96, 64]))
     for example in module.EXAMPLES:
         argv = shlex.split(example.partition("%(prog)s")[2])
         if not argv:  # demo_app.py then serves its page until it is stopped.

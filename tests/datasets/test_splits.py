@@ -192,6 +192,7 @@ def test_mirrors_of_bsds(bsds_root, truth, capsys):
         ("data", "copy", ([1, 2, 3, 4], [5, 6])),
     ],
 )
+@pytest.mark.usefixtures("no_training")
 def test_no_image_is_trained_and_validated_on(data_root, val_data_root, expected, base_weights):
     write_dataset({"most": 4, "more": 2})
     shutil.copytree("data/more", "copy")

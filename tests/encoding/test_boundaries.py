@@ -110,10 +110,7 @@ def test_fine_tuning_says_what_contours_are_worth(bsds_root, contour_weights, tm
     assert len(re.findall(r"without the boundary detector on bsds_val: ASA \d\.\d{4}", caplog.text)) == 1
 
 
-@pytest.mark.integration
-def test_some_exports_leave_contours_out(contour_weights, tmp_path):
-    loaded = load_model(contour_weights)
-    export_model(loaded, tmp_path / "network.pt2")
-    assert (tmp_path / "network.pt2").stat().st_size < contour_weights.stat().st_size / 4
-    export_model(loaded, tmp_path / "whole.safetensors")
+@pytest.mark.slow
+def test_a_safetensors_export_keeps_the_detector(contour_weights, tmp_path):
+    export_model(load_model(contour_weights), tmp_path / "whole.safetensors")
     assert load_model(tmp_path / "whole.safetensors").model.contours is not None

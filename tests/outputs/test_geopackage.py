@@ -56,7 +56,13 @@ def test_polygons_and_their_statistics(tmp_path, georeference, tolerance):
         inside = values[superpixels.labels == label].compressed()
         expected = [inside.mean(), inside.std()] if inside.size else [np.nan, np.nan]
         np.testing.assert_allclose([fields["mean_3"][label], fields["std_3"][label]], expected, atol=1e-3)
-    bands = [(band, values) for band in range(1000)]
+
+
+@pytest.mark.slow
+def test_too_many_bands_are_rejected():
+    image_rgb, _ = make_quadrants()
+    superpixels = Segmenter.from_checkpoint("none")(image_rgb, 24)
+    bands = [(band, image_rgb[..., 0]) for band in range(1000)]
     with pytest.raises(InputError, match="statistics of about 1000 bands"):
         to_polygon_layer(superpixels, bands)
 

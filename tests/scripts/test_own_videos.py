@@ -5,6 +5,7 @@ import pickle
 import re
 import shlex
 import shutil
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -41,8 +42,9 @@ def save(array, path):
     Image.fromarray(array).save(path)
 
 
+@cache
 def draw(seed, times):
-    return list(draw_video(np.random.default_rng(seed), times, SHAPE, n_fish=2))
+    return tuple(draw_video(np.random.default_rng(seed), times, SHAPE, n_fish=2))
 
 
 def write_video(name, frames, annotated, *, root="videos", numbers=None):
@@ -80,9 +82,9 @@ def advised_options(caplog):
 
 
 @pytest.mark.slow
-def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
+def test_two_masks_in_ten_frames_beat_the_initial_model(caplog, monkeypatch):
     for seed in range(4):
-        write_video(f"bay{seed}", draw(seed, np.linspace(-3, 3, 10)), [3, 6])
+        write_video(f"bay{seed}", draw(seed, tuple(np.linspace(-3, 3, 10))), [3, 6])
     options = ["--train_iter=16", "--batchsize=4", "--test_interval=16", "--hold_out=4"]
     run = training.main([*ON_VIDEOS, *SHORT, *options])
     assert (len(run.data.train_set), len(run.data.scored_set)) == (6, 2)
@@ -98,12 +100,14 @@ def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
 
     for mask in Path("videos/masks").glob("*/00003.png"):  # Other frames of its videos are not new to it.
         mask.unlink()
+    monkeypatch.setattr(lib, "run_evaluation", lambda *_, **__: {})  # The warning comes before it.
     evaluation.main([*ON_VIDEOS, "--comp_model_weights=log/best_model.pth", "--nspix=8", *BRIEF])
     assert "3 of 4 images belong to the data" in caplog.text
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("paths", [[], ["videos/flow"]], ids=["estimated", "files"])
+@pytest.mark.usefixtures("no_training")
 def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch):
     """The video starts, repeats a frame, changes its shot, and ends."""
     first, second, third = draw(0, (-1, 0, 1))
@@ -112,8 +116,6 @@ def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch)
     write_video("reef", draw(2, (-1, 0, 1)), [1])
     for video, n_frames in [("bay", 6), ("reef", 3)] if paths else ():
         write_flow_files("videos/flow", video, n_frames, ".npy")
-    for name in ("train", "conclude"):  # Only the data of the run matters here.
-        monkeypatch.setattr(lib, name, lambda *_: None)
     data = training.main([*ON_VIDEOS, *paths, *ONE_STEP]).data
     dataset = pickle.loads(pickle.dumps(data.scored_set))  # as for a spawned worker
     trained = [image.extra for image in dataset]
@@ -160,9 +162,9 @@ def test_a_run_without_a_gain_keeps_the_initial_model(caplog):
 
 
 @pytest.mark.slow
-def test_own_videos_train_with_the_recipe_of_adapt_on_upright_crops(monkeypatch):
+@pytest.mark.usefixtures("no_training")
+def test_own_videos_train_with_the_recipe_of_adapt_on_upright_crops():
     write_videos()
-    monkeypatch.setattr(lib, "train", lambda run: None)
     adapted = train_base_model.main(["--data_root=videos", "--recipe=adapt", "--out_dir=adapted"]).recipe
     recipe = training.main(ON_VIDEOS).recipe
     for name in ("crop_size", "batch_size", "learning_rate", "warmup_share", "n_steps"):
@@ -172,9 +174,9 @@ def test_own_videos_train_with_the_recipe_of_adapt_on_upright_crops(monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "is_varied"), [([], False), (["--recipe=cpu"], True)])
+@pytest.mark.usefixtures("no_training")
 def test_only_the_recipes_for_davis_recolor_and_enlarge_the_frames(options, is_varied, monkeypatch):
     write_videos()
-    monkeypatch.setattr(lib, "train", lambda run: None)
     run = training.main([*ON_VIDEOS, *options])
     crops, frames = run.tasks[0].crops([run.data.train_set[0]]), []
 
@@ -200,6 +202,7 @@ def test_a_new_network_is_compared_with_the_pretrained_flow_model():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict")
 def test_another_base_gets_a_new_network(base_weights):
     write_videos()
     run = training.main([*ON_VIDEOS, *ONE_STEP, f"--base_model_weights={base_weights}", "--nworkers=0"])
@@ -291,7 +294,7 @@ def test_frames_without_annotations_are_rejected(capsys):
 @pytest.mark.parametrize("root", ["videos", "videos/my bay.mp4"])
 @pytest.mark.parametrize("main", [training.main, evaluation.main])
 def test_video_files_get_a_command_that_extracts_their_frames(root, main, capsys):
-    save(draw(0, [0])[0][1], "videos/my bay/00010.png")
+    save(draw(0, (0,))[0][1], "videos/my bay/00010.png")
     Path("videos/my bay.mp4").touch()
     error = fails_with(main, [f"--data_root={root}", "--flow"], capsys)
     assert "python extract_frames.py 'videos/my bay.mp4'" in error
@@ -372,7 +375,5 @@ def test_the_flow_of_davis_is_estimated(davis_root):
     frame = run.data.train_set.image_files[0]
     (flow,) = lib.flows_of_images([frame], lib.choose_flow_settings(run.model))
     np.testing.assert_array_equal(run.data.train_set[0].extra, flow.read((60, 92)))
-    results = evaluation.main(
-        [f"--davis_root={davis_root}", f"--davis_split={both}", "--nspix=8", "--nworkers=0"]
-    )
+    results = evaluation.main([f"--davis_root={davis_root}", f"--davis_split={both}", "--nspix=8", *BRIEF])
     assert [row["images"] for row in results["DAVIS both.txt"]] == [4, 4, 4]

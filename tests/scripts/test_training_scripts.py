@@ -112,6 +112,7 @@ def test_a_recipe_that_has_changed_since_changes_no_run(written_bsds, run_folder
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict")
 def test_options_of_images_are_resumed(tmp_path):
     """Small negative numbers, lists and text; version 1.1.0 stored all of them as text."""
     photos = tmp_path / "photos"
@@ -192,7 +193,7 @@ def test_start_from_trained_weights(bsds_root, run_folder, tmp_path, caplog):
 
 
 @pytest.mark.slow
-def test_composite_training(composite_options, tmp_path, monkeypatch, caplog):
+def test_composite_training(composite_options, tmp_path, monkeypatch, caplog, request):
     caplog.set_level(logging.INFO)
     log, base = tmp_path / "log_composite", composite_options["base_model_weights"]
     train(train_optflow_composite_model, *SHORT, "--bsds_root=BSR", **composite_options, out_dir=log)
@@ -209,7 +210,8 @@ def test_composite_training(composite_options, tmp_path, monkeypatch, caplog):
     (tmp_path / "log").mkdir()
     shutil.copy(base, "log/best_model.pth")
     del composite_options["base_model_weights"]
-    train(train_optflow_composite_model, *SHORT, "--train_iter=1", **composite_options, out_dir="other")
+    request.getfixturevalue("no_training")
+    train(train_optflow_composite_model, *SHORT, **composite_options, out_dir="other")
     assert "log/best_model.pth is not used; --base_model_weights log/best_model.pth" in caplog.text
 
 
@@ -240,6 +242,7 @@ def test_bad_options(options, message, written_bsds, finished):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict")
 def test_composite_after_base_model_with_the_default_folder(run_folder, composite_options, monkeypatch):
     monkeypatch.chdir(run_folder.parent)
     base = (run_folder / "best_model.pth").read_bytes()

@@ -22,6 +22,7 @@ def train(bsds_root, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict")
 def test_a_short_recipe_reaches_the_ground_truth(train):
     one, other = (
         train(f"--recipe cpu --train_iter 7 --loss {loss}", loss) for loss in ("soft_iou", "cross_entropy")
@@ -56,6 +57,7 @@ def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
         ("--recipe adapt --loss soft_iou --quarter_turns", ["--loss", "--nspix"]),
     ],
 )
+@pytest.mark.usefixtures("no_training")
 def test_unused_options_give_a_warning(train, caplog, options, unused):
     train(f"--train_iter 1 --n_mid_channels 16 {options}")
     named = " ".join(

@@ -222,6 +222,7 @@ def flow_options(davis_root, optflow_folder, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict")
 def test_the_script_trains_a_model_like_fast_flow(flow_options, bsds_root, tmp_path):
     training = train_optflow_composite_model.main([*flow_options, f"--bsds_root={bsds_root}"])
     assert len(training.tasks[0].still_images) == 7  # train and val, but not test

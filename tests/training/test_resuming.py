@@ -16,10 +16,10 @@ from demo.make_videos import draw_video
 from helpers import fails_with, write_frames
 from scenes import make_scenes, write_scenes
 
-SHORT = "--train_iter 2 --batchsize 1 --crop_size 48 --val_nspix 6 --nworkers 0 --device cpu"
+SHORT = "--train_iter 1 --batchsize 1 --crop_size 48 --val_nspix 6 --nworkers 0 --device cpu"
 ON_IMAGES = f"--data_root data/images {SHORT}"
 RUNS = {
-    "cpu": (train_base_model.main, f"{ON_IMAGES} --recipe cpu --nspix 6"),
+    "cpu": (train_base_model.main, f"{ON_IMAGES} --recipe cpu --nspix 6 --train_iter 2"),
     "adapt": (train_base_model.main, f"{ON_IMAGES} --recipe adapt"),
     "depth": (train_optflow_composite_model.main, f"{ON_IMAGES} --extra data/depth"),
     "videos": (train_optflow_composite_model.main, f"--data_root videos --flow {SHORT}"),
@@ -42,18 +42,25 @@ def _in_folder_with_images(tmp_path, monkeypatch):
 
 def list_legacy_calls(main, argv):
     """Return the functions in `lib/legacy` that a script calls. Imports do not count."""
-    with cProfile.Profile() as profile:
+    with cProfile.Profile(subcalls=False, builtins=False) as profile:
         main(argv)
     called = pstats.Stats(profile).stats
     names = {name for file, _, name in called if Path(file).parent.name == "legacy"}
     return {name for name in names if name[0].islower() or name[0] == "_"}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", RUNS)
-@pytest.mark.usefixtures("real_loading")
-def test_a_new_run_calls_nothing_in_legacy(name, request, tmp_path, monkeypatch):
+def start_run(name, more_options=""):
+    """Train a new run, and check that it calls nothing in `lib/legacy`."""
     main, options = RUNS[name]
+    called = list_legacy_calls(main, f"{options} {more_options}".split())
+    # Two of the runs load an older checkpoint: the teacher `base`, or the model `small`.
+    assert called == ({"upgrade_arguments"} if name in ("cpu", "detector") else set())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["cpu", "videos", "davis"])  # The tests below start the other runs.
+@pytest.mark.usefixtures("real_loading")
+def test_a_new_run_calls_nothing_in_legacy(name, request, monkeypatch):
     if name == "videos":
         for seed, video in enumerate(("bay", "reef")):
             images, masks = zip(*draw_video(np.random.default_rng(seed), (0, 1), (120, 160)), strict=True)
@@ -62,16 +69,14 @@ def test_a_new_run_calls_nothing_in_legacy(name, request, tmp_path, monkeypatch)
                 write_frames(Path("videos", folder, video), frames)
     if name == "davis":
         monkeypatch.chdir(request.getfixturevalue("davis_root"))
-    called = list_legacy_calls(main, [*options.split(), f"--out_dir={tmp_path}/log"])
-    # Two of the runs load an older checkpoint: the teacher `base`, or the model `small`.
-    assert called == ({"upgrade_arguments"} if name in ("cpu", "detector") else set())
+    start_run(name)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("real_loading")
 def test_only_an_earlier_run_is_resumed_through_legacy():
-    main, options = RUNS["adapt"]
-    main(options.split())
+    main, _ = RUNS["adapt"]
+    start_run("adapt")
     assert list_legacy_calls(main, ["--resume=auto"]) == set()
     checkpoint = torch.load("log/last_model.pth")
     del checkpoint["run_format"]
@@ -81,13 +86,15 @@ def test_only_an_earlier_run_is_resumed_through_legacy():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["adapt", "depth", "detector"])
+@pytest.mark.usefixtures("real_loading")
 def test_the_data_of_a_run_may_move_but_not_be_replaced(name, capsys):
     main, options = RUNS[name]
-    options += " --out_dir log" if name == "detector" else " --resume auto"
-    main(options.split())
+    resuming = "--out_dir log" if name == "detector" else "--resume auto"
+    start_run(name, resuming)
+    options += f" {resuming}"
     shutil.move("data", "moved")
-    main([*options.replace("data/", "moved/").split(), "--train_iter=3"])
-    assert torch.load("log/last_model.pth")["step"] == 3
+    main([*options.replace("data/", "moved/").split(), "--train_iter=2"])
+    assert torch.load("log/last_model.pth")["step"] == 2
     write_scenes("other", make_scenes("depth", 3))
-    error = fails_with(main, [*options.replace("data/", "other/").split(), "--train_iter=4"], capsys)
+    error = fails_with(main, [*options.replace("data/", "other/").split(), "--train_iter=3"], capsys)
     assert "log contains a run on other images" in error
