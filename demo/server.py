@@ -27,6 +27,8 @@ from lib.runtime.signals import Stop, stop_flag
 # servers at each start, and sends its requests to this page through a proxy if one is set.
 OFFLINE = {"HF_HUB_OFFLINE": "1", "GRADIO_ANALYTICS_ENABLED": "False", "no_proxy": "*"}
 OFFLINE["GRADIO_RUN_HISTORY"] = "False"  # The history offers to store results on huggingface.co.
+# By default, Gradio computes statistics of all requests after each one. The page never shows them.
+NO_STATISTICS = {"GRADIO_ANALYTICS_CACHE_FREQUENCY": "1000000000"}
 # The content security policy: a visitor's browser may only load files of this page.
 OWN_FILES = b"default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:"
 EVENTS = Path(__file__).with_name("events.js")
@@ -40,7 +42,7 @@ def build_app(args: Namespace, folder: Path) -> Any:
     max_frame_megapixels = min(args.max_megapixels, MAX_FRAME_MEGAPIXELS)
     if args.video:  # An unusable video is reported before the server starts.
         open_within_limits(args.video, max_frame_megapixels)
-    os.environ |= {**OFFLINE, "GRADIO_TEMP_DIR": str(folder)}
+    os.environ |= {**OFFLINE, **NO_STATISTICS, "GRADIO_TEMP_DIR": str(folder)}
     gr: Any = need("gradio", "the page needs Gradio: pip install gradio")
     with gr.Blocks(title="Superpixels", fill_width=True, delete_cache=(600, LIFETIME)) as app:
         widgets = Widgets(gr, args.video, max_frame_megapixels)
