@@ -214,6 +214,7 @@ def test_an_old_pytorch_is_rejected_on_mps(layer, monkeypatch):
         layer(IMAGES.as_subclass(OnMps), 12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [12.0, 12.7, np.float32(12), torch.tensor(12.0)])
 def test_a_computed_count_is_rounded_down(layer, count):
     assert layer(IMAGES, count).labels.equal(layer(IMAGES, 12).labels)

@@ -104,6 +104,7 @@ def test_safetensors_and_flat_weights(build, network):
     assert parameters_to_vector(other.parameters()).equal(parameters_to_vector(network.parameters()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assign", [False, True])
 @pytest.mark.usefixtures("real_loading")
 def test_meta_device(build, network, assign):
@@ -182,8 +183,9 @@ def test_adapters(network, adapt):
 @pytest.mark.parametrize("build", ["sequential", pytest.param("fast", marks=NEEDS_FULL_GRAPH)], indirect=True)
 def test_export_with_a_free_batch_size(network):
     program = torch.export.export(network, (IMAGES[:2],), dynamic_shapes=[{0: torch.export.Dim("batch")}])
+    exported = program.module()
     for images in (IMAGES, IMAGES[:1]):
-        torch.testing.assert_close(program.module()(images), network(images), rtol=0, atol=1e-3)
+        torch.testing.assert_close(exported(images), network(images), rtol=0, atol=1e-3)
 
 
 @pytest.mark.integration

@@ -90,6 +90,7 @@ def test_loss_is_mean_over_annotations(name):
     torch.testing.assert_close(loss_of(assignment, gt_labels, name), each.mean())
 
 
+@pytest.mark.slow
 @each_loss
 def test_void_half_does_not_change_the_loss(name, device):
     """The superpixels of the two halves are kept apart by their colours."""

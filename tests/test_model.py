@@ -100,6 +100,7 @@ def test_training_reaches_every_weight(device):
         assert weight.grad.abs().sum() > 0, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_extra_channels", [1, 4])
 def test_composite_training_keeps_base_unchanged(device, n_extra_channels):
     base = SSNModel(4, n_iter=2)

@@ -151,6 +151,7 @@ def test_gpu_program_with_the_clustering_can_be_traced(gpu):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distance", DISTANCES)
 @pytest.mark.parametrize(("shape", "n_spixels"), SHAPES_AND_COUNTS)
 def test_masked_clustering_equals_loop(shape, n_spixels, distance):

@@ -170,7 +170,7 @@ def test_gpu_trains(data_on_device, gpu, bsds_root, tmp_path):
         teacher.scales,
         Recipe(n_steps=3, batch_size=2, crop_size=48, n_spixels=CountRange(12, 12), precision="bf16"),
         train_set=BSDSDataset(bsds_root, "train"),
-        validation_sets={"val": BSDSDataset(bsds_root, "val")},
+        validation_sets={"val": BSDSDataset(bsds_root, "val").subset([0])},
         score="val_asa",
         device=torch.device(gpu),
         teacher=teacher.model,

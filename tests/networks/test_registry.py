@@ -95,6 +95,7 @@ def _registered(monkeypatch):
         register_architecture(network.__name__)(network)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["ssn", "unet", "TwoHeads", "Normalized", "Stretched"])
 def test_a_large_image_has_no_seams(architecture, monkeypatch):
     segmenter = Segmenter(SSNModel(4, n_mid_channels=4, architecture=architecture), InputScales(), reduce=1)
@@ -124,6 +125,7 @@ def adapt_normalized(out_dir, n_steps, **options):
     return {name for name, weight in model.fusion.named_parameters() if weight in hidden}
 
 
+@pytest.mark.slow
 def test_the_output_layer_of_a_fusion_network_needs_no_special_name(tmp_path):
     assert adapt_normalized(tmp_path, 1) == {"hidden.weight"}
 

@@ -302,6 +302,7 @@ def test_all_outputs_describe_the_same_objects():
         np.testing.assert_array_equal(file, mask)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["values", "scribbles"])
 def test_only_complete_labels_set_the_smallest_object(caplog, form):
     annotate(0, form=form)
@@ -393,9 +394,8 @@ def test_the_whole_way_from_clicks_to_areas():
                 f"--out={path.with_suffix('.json')}",
             ]
         )
-    train_base_model.main(
-        ["--data_root=annotated", "--recipe=adapt", "--train_iter=10", "--crop_size=64", "--out_dir=log"]
-    )
+    short = ["--train_iter=10", "--test_interval=10", "--crop_size=64"]
+    train_base_model.main(["--data_root=annotated", "--recipe=adapt", *short, "--out_dir=log"])
     scenes = {f"{seed}.png": draw_cells(seed, (1, 1, 1, 2, 2)) for seed in (7, 8)}
     for name, (image, *_) in scenes.items():
         Image.fromarray(image).save(f"others/{name}")

@@ -24,7 +24,7 @@ from lib.datasets.splits import separate
 from lib.training import fusion_crops
 from lib.training.gain import DEFAULT_FLOW_MODEL, START, list_doubts
 
-SHAPE = 120, 160
+SHAPE = 80, 120
 SHORT = ["--batchsize=1", "--crop_size=96", "--val_nspix=8", "--device=cpu"]
 ONE_STEP = [*SHORT, "--train_iter=1"]
 BRIEF = ["--nworkers=0", "--metrics=asa"]
@@ -43,8 +43,8 @@ def save(array, path):
 
 
 @cache
-def draw(seed, times):
-    return tuple(draw_video(np.random.default_rng(seed), times, SHAPE, n_fish=2))
+def draw(seed, times, shape=SHAPE):
+    return tuple(draw_video(np.random.default_rng(seed), times, shape, n_fish=2))
 
 
 def write_video(name, frames, annotated, *, root="videos", numbers=None):
@@ -64,7 +64,7 @@ def write_flow_files(folder, video, n_frames, suffix=".flo"):
     Path(folder, video).mkdir(parents=True)
     for idx in range(n_frames - 1):
         flow = np.zeros((*SHAPE, 2), np.float32)
-        flow[30:80, 40:100] = idx + 1, 2
+        flow[20:55, 30:75] = idx + 1, 2
         path = Path(folder, video, f"{idx:05}{suffix}")
         write_flo(path, flow) if suffix == ".flo" else np.save(path, flow)
 
@@ -84,7 +84,7 @@ def advised_options(caplog):
 @pytest.mark.slow
 def test_two_masks_in_ten_frames_beat_the_initial_model(caplog, monkeypatch):
     for seed in range(4):
-        write_video(f"bay{seed}", draw(seed, tuple(np.linspace(-3, 3, 10))), [3, 6])
+        write_video(f"bay{seed}", draw(seed, tuple(np.linspace(-3, 3, 10)), (120, 160)), [3, 6])
     options = ["--train_iter=16", "--batchsize=4", "--test_interval=16", "--hold_out=4"]
     run = training.main([*ON_VIDEOS, *SHORT, *options])
     assert (len(run.data.train_set), len(run.data.scored_set)) == (6, 2)
@@ -327,7 +327,7 @@ def test_fully_annotated_videos_are_accepted_and_gaps_are_reported(numbers, n_wa
 
 def test_frames_that_an_export_lists_without_objects_are_not_annotated():
     write_video("bay", draw(0, (0, 1, 2)), [])
-    images = [{"id": idx, "file_name": f"bay/{idx:05}.png", "height": 120, "width": 160} for idx in range(3)]
+    images = [{"id": idx, "file_name": f"bay/{idx:05}.png", "height": 80, "width": 120} for idx in range(3)]
     square = {"id": 1, "image_id": 1, "category_id": 1, "segmentation": [[9, 9, 50, 9, 50, 50, 9, 50]]}
     coco = {"images": images, "annotations": [square], "categories": [{"id": 1, "name": "fish"}]}
     Path("videos/instances.json").write_text(json.dumps(coco))

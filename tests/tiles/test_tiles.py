@@ -177,6 +177,7 @@ def test_all_tiles_share_one_scaling():
     np.testing.assert_allclose(tifffile.imread("o.tif")[..., 0], colors[labels], atol=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlay", ["boundaries", "mean_colors", "label_colors"])
 def test_the_tiled_overlay_equals_the_whole_one(overlay):
     tifffile.imwrite("a.tif", IMAGE)

@@ -199,6 +199,7 @@ def run_advised_command(caplog):
     return [len(np.unique(np.load(file))) for file in sorted(Path("log/superpixels").rglob("*.npy"))]
 
 
+@pytest.mark.slow
 def test_the_last_line_segments_the_folder_at_the_validated_scale(caplog):
     for name, root in (("a", "data/train"), ("b", "data/val")):
         write_objects(name, make_cells((160, 192)), root=root)

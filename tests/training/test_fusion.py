@@ -99,6 +99,7 @@ def record_examples(crops, monkeypatch):
     return images
 
 
+@pytest.mark.slow
 def test_all_training_images_are_read(monkeypatch):
     scenes = make_scenes("depth", 8)
     crops = build_crops("depth", scenes, crop_size=96, batch_size=4)
@@ -122,11 +123,13 @@ def test_the_crop_size_does_not_depend_on_the_order_of_the_images():
         assert build_crops("depth", ordered, crop_size=320)[0]["gt_labels"].shape == (160, 160)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("available", "used"), [(0, 0), (2, 2), (3, 2), (6, 4), (7, 4), (12, 8)])
 def test_workers_never_share_a_stream_of_examples(available, used):
     assert build_crops("depth", [make_scene("depth")]).limit_workers(available) == used
 
 
+@pytest.mark.slow
 def test_flow_examples_mix_real_frames_with_the_still_images():
     still = make_scene()._replace(annotations=[np.zeros((96, 128), np.int32)])  # It has no object.
     crops = build_crops("flow", [make_scene("flow", (48, 64))], [still], crop_size=96, batch_size=1)

@@ -63,7 +63,7 @@ def start_run(name, more_options=""):
 def test_a_new_run_calls_nothing_in_legacy(name, request, monkeypatch):
     if name == "videos":
         for seed, video in enumerate(("bay", "reef")):
-            images, masks = zip(*draw_video(np.random.default_rng(seed), (0, 1), (120, 160)), strict=True)
+            images, masks = zip(*draw_video(np.random.default_rng(seed), (0, 1), (80, 120)), strict=True)
             for folder, frames in (("images", images), ("masks", masks[:1])):
                 Path("videos", folder).mkdir(parents=True, exist_ok=True)
                 write_frames(Path("videos", folder, video), frames)

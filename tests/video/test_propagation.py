@@ -195,20 +195,21 @@ def test_an_object_that_enters_later_is_found_from_its_entry():
     assert worst_iou(found[4:], masks[4:]) > 0.8
 
 
+@pytest.mark.slow
 def test_a_keyframe_without_an_object_does_not_outvote_the_keyframe_with_it(graph):
     found = graph.propagate({0: np.zeros_like(MASKS[0]), 8: MASKS[8]})
     assert worst_iou(found[1:], MASKS[1:]) > 0.9
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keys", [[0, 13], [13, 25]])
-def test_an_object_that_is_occluded_in_a_keyframe_is_found_again(keys):
+def test_an_object_that_is_occluded_in_a_keyframe_is_found_again():
     frames, masks = make_clip(26, (64, 128), start=18)
     frames[:, :, 40:72], masks[:, :, 40:72] = (30, 60, 200), False
     assert not masks[13].any()
-    found = VideoGraph(SEGMENTER, frames).propagate({idx: masks[idx] for idx in keys})
-    visible = np.r_[:10, 16:26]
-    assert worst_iou(found[visible], masks[visible]) > 0.9
+    graph, visible = VideoGraph(SEGMENTER, frames), np.r_[:10, 16:26]
+    for keys in ([0, 13], [13, 25]):
+        found = graph.propagate({idx: masks[idx] for idx in keys})
+        assert worst_iou(found[visible], masks[visible]) > 0.9, keys
 
 
 def test_a_corrected_label_holds_against_earlier_keyframes(graph):

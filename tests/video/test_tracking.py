@@ -59,6 +59,7 @@ def share_that_stays(last, now, speed):
     return (last[:, speed:] == now[:, : last.shape[1] - speed]).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("speed", [0, 4])
 def test_labels_follow_the_motion(speed, device):
     frames = track(moving_frames(12, speed), 11 * [uniform_flow(-speed)], (N_SPIXELS, 12), device)
