@@ -24,13 +24,13 @@ CONTEXT.set_forkserver_preload(
 )
 
 
-def start_python(arguments, folder, search_path=None, output=None):
+def start_python(arguments, folder, search_path=None, outputs=()):
     """Start `python ARGUMENTS` in a folder, and return the process.
 
-    `search_path` acts as PYTHONPATH, and the file `output` gets all that the program prints.
+    `search_path` acts as PYTHONPATH, and `outputs` names two files for the standard output and error.
     """
     arguments = [str(each) for each in arguments]
-    process = CONTEXT.Process(target=_run, args=(arguments, folder, search_path, output, dict(os.environ)))
+    process = CONTEXT.Process(target=_run, args=(arguments, folder, search_path, outputs, dict(os.environ)))
     process.start()
     return process
 
@@ -38,25 +38,23 @@ def start_python(arguments, folder, search_path=None, output=None):
 def run_python(arguments, folder, search_path=None):
     """Run `python ARGUMENTS` in a folder, check that it succeeds, and return the lines that it prints."""
     with TemporaryDirectory() as temporary:
-        output = Path(temporary, "output.txt")
-        process = start_python(arguments, folder, search_path, output)
+        stdout, stderr = Path(temporary, "stdout.txt"), Path(temporary, "stderr.txt")
+        process = start_python(arguments, folder, search_path, (stdout, stderr))
         process.join()
-        printed = output.read_text()
-    assert process.exitcode == 0, printed
-    return printed.splitlines()
+        assert process.exitcode == 0, stderr.read_text()
+        return stdout.read_text().splitlines()
 
 
-def _run(arguments, folder, search_path, output, environment):
+def _run(arguments, folder, search_path, outputs, environment):
     """Prepare this process as the interpreter would, and run a command (-c), a module (-m) or a script."""
     gc.freeze()  # A garbage collection would copy the memory of all preloaded packages.
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
     multiprocessing.set_start_method(None, force=True)
-    if output:
-        with open(output, "w") as file:
-            os.dup2(file.fileno(), sys.stdout.fileno())
-            os.dup2(file.fileno(), sys.stderr.fileno())
+    for path, stream in zip(outputs, (sys.stdout, sys.stderr), strict=False):
+        with open(path, "w") as file:
+            os.dup2(file.fileno(), stream.fileno())
     first, *rest = arguments
     own_folders = [Path.cwd() if first in ("-c", "-m") else Path(first).resolve().parent, search_path]
     installed = [each for each in sys.path if each not in ("", str(REPO_ROOT), str(REPO_ROOT / "tests"))]

@@ -8,7 +8,6 @@ import pytest
 import torch
 from programs import REPO_ROOT, start_python
 
-import train_base_model
 from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
 from lib.training.run_folder import read_log
 from model import ContourNetwork
@@ -48,7 +47,7 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
         process.join()
 
     rng = random.Random(0)
-    train_base_model.main([*options, str(whole)])
+    train(whole)
     for _ in range(N_KILLS):
         train(killed, until=last_step(killed) + rng.randint(1, 3))
         step, stored = last_step(killed), read_checkpoint(killed / "last_model.pth")["step"]
