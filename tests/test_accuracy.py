@@ -91,6 +91,7 @@ def test_the_learned_boundary_map_outlines_the_horse_and_is_limited(name, limit)
     assert maps.extra_contours.max() == limit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fast_flow", "flow"])
 def test_flow_leaves_few_tiny_superpixels_and_helps_clicks(name):
     frame, flow, horse = read_rider()
@@ -100,6 +101,7 @@ def test_flow_leaves_few_tiny_superpixels_and_helps_clicks(name):
     assert (mask & horse).sum() / (mask | horse).sum() > 0.8
 
 
+@pytest.mark.slow
 def test_tracks_last_with_a_flow_model():
     tracker = Tracker(load("fast_flow"), 60)
     results = [tracker(rider(idx)[0]) for idx in range(4)]

@@ -36,6 +36,7 @@ def test_sixteen_consecutive_heights_and_widths(name, reduce):
         assert strongest_line(segmenter.encode(picture, 12)) < 0.1, image.shape
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fast", "fast_flow"])
 def test_the_last_strip_and_the_window_of_a_mask(name, monkeypatch):
     image, flow = make_sky(481, 97)

@@ -80,6 +80,7 @@ def test_composites_and_frames_of_videos(segmenter):
         assert iou(regions.select([(60, 60)]), IS_RED) > 0.95
 
 
+@pytest.mark.slow
 def test_a_large_photo_with_an_object_of_a_few_pixels(segmenter):
     image_rgb = np.array(Image.fromarray(IMAGE).resize((2000, 1200), Image.Resampling.NEAREST))
     is_large = (image_rgb == RED).all(axis=2)
@@ -171,6 +172,7 @@ def test_a_click_inside_only_adds(portrait, points):
     assert not (portrait.select(points[:-1]) & ~portrait.select(points)).any()
 
 
+@pytest.mark.slow
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(st.lists(st.tuples(st.integers(50, 75), st.integers(95, 120), st.booleans()), max_size=12))
 def test_clicks_only_change_the_mask_in_their_direction_and_can_be_undone(portrait, clicks):

@@ -108,6 +108,7 @@ def test_an_extra_channel_guides_the_clustering(layer):
     assert asa(plain, is_near) < 0.95 < 0.99 < asa(guided, is_near)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["tuned.pth", "tuned.safetensors"])
 def test_a_copy_saves_the_source_with_its_own_weights(layer, tmp_path, name):
     assert sum(value.numel() for value in layer.state_dict().values()) < 100_000  # no detector

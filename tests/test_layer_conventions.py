@@ -164,6 +164,7 @@ def test_replaced_norms(network, make_norm):
     assert_independent_of_gradients(network)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "adapt",
     [Adapter, parametrizations.weight_norm, lambda conv: prune.l1_unstructured(conv, "weight", 0.3)],

@@ -14,6 +14,7 @@ IMAGE = astronaut()[:256:2, :320:2]
 DEPTH = np.where(np.indices(IMAGE.shape[:2])[1] > 70, 1.0, 2.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("integer", "real"), [(np.int64, np.float64), (np.uint8, np.float32)])
 def test_segmenter(integer, real):
     def run(integer, real):

@@ -125,6 +125,7 @@ TOOLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", TOOLS.values(), ids=TOOLS)
 def test_polygons_of_labelling_tools(tmp_path, write, caplog):
     root = tmp_path / "data"

@@ -147,6 +147,7 @@ LAYOUTS = {  # files, where a.png=2 has the labels of number 2; the numbers of t
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("files", "expected", "source"), LAYOUTS.values(), ids=LAYOUTS)
 def test_layouts(tmp_path, caplog, files, expected, source):
     caplog.set_level("INFO")

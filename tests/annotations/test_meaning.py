@@ -149,6 +149,7 @@ def test_the_option_keeps_1_and_255_apart(caplog):
     assert interpret(label_maps="classes")[0] == ["background", "class 1", "class 255"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [

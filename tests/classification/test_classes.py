@@ -159,6 +159,7 @@ FORMATS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
 def test_every_format_gives_the_same_classes(name):
     write, *arguments = FORMATS[name]

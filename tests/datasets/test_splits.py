@@ -64,6 +64,7 @@ def markers(dataset):
     return [int(dataset[idx].image_rgb[0, 0, 0]) for idx in range(len(dataset))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["{split}/{kind}", "{kind}/{split}", "training/{split}/{kind}"])
 @pytest.mark.parametrize(
     ("names", "is_zipped"),
@@ -89,6 +90,7 @@ def test_images_outside_the_split_folders_are_reported(caplog):
     assert "skipped 3 images outside the split folders" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sizes", "trained", "evaluated"),
     [

@@ -245,6 +245,7 @@ def test_labels_of_a_missing_video_are_not_given_to_another(caplog):
     assert "skipped 1 annotation without a matching image" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("frame", "mask", "other"),
     [

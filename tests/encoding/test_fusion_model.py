@@ -55,6 +55,7 @@ def test_thumbnails(shape):
     assert load("fast_flow")(image, 4, flow=flow).n_measured == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fast", "fast_flow"])
 def test_strips_of_a_large_image_give_the_maps_of_the_whole_image(monkeypatch, name):
     image, flow, _ = make_scene((900, 72))
@@ -67,6 +68,7 @@ def test_strips_of_a_large_image_give_the_maps_of_the_whole_image(monkeypatch, n
     assert (in_strips.features - whole.features).abs().max() < 0.05 * whole.features.std()
 
 
+@pytest.mark.slow
 def test_a_large_image_is_tiled_for_the_feature_network(monkeypatch, tmp_path):
     monkeypatch.setattr(strips, "WHOLE_PIXELS", 0)
     monkeypatch.setattr(strips, "_STRIP_PIXELS", 0)
@@ -96,6 +98,7 @@ def test_extra_weight_scales_both_outputs():
     assert np.ptp(graphs[1].embedding) == pytest.approx(np.ptp(graphs[0].embedding) / 2, rel=0.1)
 
 
+@pytest.mark.slow
 def test_no_information_gives_exactly_the_rgb_result():
     rgb, zoom = load("fast")(IMAGE, 8).labels, np.dstack(np.indices(DISK.shape)) / 50 + 3
     np.testing.assert_array_equal(load("fast_flow", extra_weight=0)(IMAGE, 8, flow=FLOW).labels, rgb)

@@ -55,6 +55,7 @@ def test_depth_finds_what_rgb_does_not_show(name, device):
     assert disc_iou(segmenter(IMAGE, 12, extra=DEPTH).labels) > (0.93 if name == "small" else 0.97)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "same",
     [1000 * DEPTH, 1 / DEPTH, DEPTH[..., None], DEPTH[None], np.dstack([DEPTH] * 3), torch.tensor(DEPTH)],
@@ -119,6 +120,7 @@ def test_flow_finds_a_camouflaged_object(name, device):
     assert disc_iou(load(name, device=device)(IMAGE, 12, flow=FLOW).labels) > 0.85
 
 
+@pytest.mark.slow
 def test_layouts_of_flow_agree(flow_segmenter):
     expected = flow_segmenter(IMAGE, 12, flow=FLOW).labels
     raft = torch.tensor(FLOW).movedim(-1, 0)

@@ -71,6 +71,7 @@ def test_smooth_and_noisy_channels_have_no_steps(name):
     assert describe(WITHOUT_STEPS[name]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_STEPS)
 def test_steps_reveal_an_object(segmenter, name):
     regions = segmenter(IMAGE, 20, extra=WITH_STEPS[name])
@@ -99,6 +100,7 @@ def test_any_size_works(segmenter, shape):
     assert segmenter(IMAGE[: shape[0], : shape[1]], 1, extra=values).n_measured == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n_boxes", "side"), [(1, 45), (4, 45), (5, 31), (9, 21)])
 def test_any_number_of_exact_boxes_is_found(n_boxes, side):
     depth = np.full((256, 360), 3.0)

@@ -103,6 +103,7 @@ def test_unusable_folders(argv, files, expected, capsys):
     assert re.search(expected, fails_with(eval_base_model.main, [*argv, "--compare", "theirs"], capsys))
 
 
+@pytest.mark.slow
 def test_pretrained_models_by_name(argv, caplog):
     argv += ["--limit=1", "--compare", "base", "small", "mine=small"]
     (rows,) = eval_base_model.main(argv).values()

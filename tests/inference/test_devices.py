@@ -113,6 +113,7 @@ def test_gpu_takes_the_branches_of_cuda(gpu):
     assert calls["synchronize"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["contour", "flow"])
 def test_gpu_uses_extra_channels_like_a_cpu(name, gpu):
     image_rgb, labels = make_quadrants()
@@ -150,6 +151,7 @@ def test_losses_run_on_mps_and_with_deterministic_algorithms(reconstruction):
     ]
 
 
+@pytest.mark.slow
 def test_gpu_reads_a_folder_in_batches(gpu, tmp_path):
     for idx in range(5):
         Image.fromarray(make_quadrants(48 if idx == 3 else 60, seed=idx)[0]).save(tmp_path / f"{idx}.png")

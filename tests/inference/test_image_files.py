@@ -193,6 +193,7 @@ def test_a_file_without_annotations_is_replaced(photos, tmp_path, is_empty):
     assert len(json.loads((tmp_path / "all.json").read_text())["images"]) == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "options", "in_threads"),
     [
@@ -234,6 +235,7 @@ def test_messages_name_the_cause(photos, tmp_path, argv, message):
         segment(*argv)
 
 
+@pytest.mark.slow
 def test_overlays_are_no_photos(photos):
     for suffix in ("bmp", "png", "jpg", "webp", "tif"):
         segment("photos", f"--out=photos/{{name}}_o.{suffix}")

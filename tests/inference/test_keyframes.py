@@ -71,6 +71,7 @@ def test_a_correction_and_a_new_object_change_no_label(name, editor, objects, co
     assert np.max(found[5].convert("RGB")) >= 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_second_annotation_changes_no_label(name, caplog):
     FORMATS[name](1, only(1, 2))

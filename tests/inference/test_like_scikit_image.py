@@ -59,6 +59,7 @@ def test_replaces_one_line(start_label, mask):
 BRIGHT = np.where(MASK[..., None], IMAGE, IMAGE[MASK].max()).astype(float)
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize(
     ("one", "other"),
@@ -202,6 +203,7 @@ def test_transparent_pixels_give_a_warning_unless_they_are_masked():
     np.testing.assert_array_equal(superpixels(image_rgba, 12, mask=MASK), superpixels(IMAGE, 12, mask=MASK))
 
 
+@pytest.mark.slow
 def test_tensors_have_their_channels_first(device):
     image, mask = torch.tensor(IMAGE).movedim(-1, 0).to(device), torch.tensor(MASK).to(device)
     np.testing.assert_array_equal(superpixels(image, 12), superpixels(IMAGE, 12))

@@ -106,6 +106,7 @@ def test_ctrl_c_abandons_the_work_in_progress(run, batchsize, monkeypatch, caplo
     assert "stopped; " in caplog.text
 
 
+@pytest.mark.slow
 def test_the_scripts_give_the_tracks_of_a_tracker():
     tracker = Tracker(Segmenter.from_checkpoint(shipped_weights("small")), 12)
     expected = [tracker(frame).labels for frame in FRAMES]

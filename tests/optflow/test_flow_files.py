@@ -280,6 +280,7 @@ def write_davis(root, videos, shape, resolution="480p"):
     return str(root / "videos.txt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("resolution", "shape"), [("480p", (480, 910)), ("Full-Resolution", (540, 960))])
 def test_davis_flow_is_resized_with_its_frames(tmp_path, resolution, shape):
     videos = write_davis(tmp_path, ["clip"], shape, resolution)

@@ -89,6 +89,7 @@ def test_scene_of_a_hundred_bands(tmp_path, monkeypatch):
     np.testing.assert_array_equal(painted, labels.filled(255))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".tif", ".png"])
 @pytest.mark.parametrize("orientation", [1, 3, 5, 6, 8])  # by EXIF, as phones turn photos
 def test_polygons_lie_on_the_photo_in_qgis(tmp_path, monkeypatch, orientation, suffix):

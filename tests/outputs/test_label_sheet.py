@@ -71,6 +71,7 @@ def test_evaluation_names_the_preview(photos, caplog):
         assert shown.width > 4 * WIDTH
 
 
+@pytest.mark.slow
 def test_training_names_the_preview(photos, caplog, base_weights):
     caplog.set_level("INFO")
     sizes = "--crop_size=30 --deepfdim=4 --nspix=6 --val_nspix=6 --train_iter=1"

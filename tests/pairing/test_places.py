@@ -99,6 +99,7 @@ def test_what_people_drew_is_not_overwritten(write, tmp_path):
             inference_base_model.main([*argv.split(), "--base_model_weights=none", "--nspix=6"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "outputs",
     [

@@ -210,6 +210,7 @@ def test_two_sequences_with_timestamps_need_a_choice():
     assert list(pair_images(frames, "other/depth_{name}.png").values()) == depths
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "n_frames"), [("{:.6f}", 100), ("{:.6f}", 1000), ("cam0_{:.6f}", 100)])
 def test_pairing_by_timestamp_takes_a_fixed_amount_of_work_per_frame(name, n_frames):
     kept = [idx for idx in range(n_frames) if idx % 100 != 50]
@@ -343,6 +344,7 @@ def pair_truth(images, source):
     return {image: [label.file for label in labels] for image, labels in found.items()}
 
 
+@pytest.mark.slow
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(dataset=DATASETS)
 def test_a_scene_without_files_never_gets_those_of_another(dataset):
@@ -365,6 +367,7 @@ def test_a_date_may_be_a_folder_or_the_start_of_a_name(tmp_path, layout, date):
     assert pair_truth(list(own), source) == {image: [file] for image, file in expected.items()}
 
 
+@pytest.mark.slow
 @settings(max_examples=15, derandomize=True, deadline=None)
 @given(dataset=DATASETS)
 def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):

@@ -47,6 +47,7 @@ def merged_area(graph):
     return graph.sizes[graph.edges].sum(axis=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "n_spixels"), [("fast", 20), ("fast", 100), ("small", 20)])
 def test_a_given_cost_applies_to_every_model_count_and_level(name, n_spixels):
     default, same, even = (

@@ -79,6 +79,7 @@ def merge_with_a_heap(labels, features, n_regions):
     return regions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_merges_to_a_number_are_the_first_of_all(seed):
     labels, features = random_map(40, 50, 60, seed=seed)
@@ -197,6 +198,7 @@ def maps_with_masks(n_labels):
     return st.tuples(st.integers(1, 12), st.integers(1, 12)).flatmap(both)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(maps=maps_with_masks(4), n_spixels=st.integers(1, 20))
 def test_connectivity_guarantees(maps, n_spixels):

@@ -120,6 +120,7 @@ def test_tracks_have_settled_borders(segmenter):
     assert (frames[0].levels[1].labels == frames[1].levels[1].labels).mean() > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"mask": DISC}, {"within": DISC}, {"connected": False}])
 def test_a_soft_assignment_changes_nothing(segmenter, options):
     soft = segmenter(PHOTO, 60, with_soft_assignment=True, **options)
@@ -136,6 +137,7 @@ def test_small_superpixels_are_better_than_those_of_slic(segmenter, width):
     assert ours > others
 
 
+@pytest.mark.slow
 def test_photos_of_many_pixels_are_halved(segmenter):
     shape = 1230, 1640
     picture = segmenter.prepare(np.zeros((*shape, 3), np.uint8))

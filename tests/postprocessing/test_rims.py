@@ -57,6 +57,7 @@ def test_the_pixels_of_a_rim_stay_in_their_object():
     assert dissolve_stripe([0, 3, 4, 10], objects=np.int32([0, 1, 2])) == [0, 1, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "inputs", "limit"),
     [

@@ -57,6 +57,7 @@ def test_spots_that_only_depth_shows_survive(segmenter):
     assert count_found(segmenter(image, N_SPIXELS, extra=depth).labels, spots) >= N_SPOTS - 1
 
 
+@pytest.mark.slow
 def test_spots_survive_in_tracking(segmenter):
     tracker = Tracker(segmenter, N_SPIXELS)
     for shift in (0, 2, 4):

@@ -77,6 +77,7 @@ def test_a_composite_reads_the_means_of_extra_channels(n_channels, unit):
     np.testing.assert_allclose(features[:, 3::4, ::4], expected.pixel_features, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_only_large_images_with_wide_superpixels_are_reduced():
     np.testing.assert_array_equal(segment(None).labels, segment(1).labels)
     large = np.asarray(Image.fromarray(IMAGE_RGB).resize((1104, 720)))

@@ -19,6 +19,7 @@ def as_jpeg(image):
     return np.asarray(Image.open(buffer))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["turbo", "inferno", "jet", "Spectral", "viridis", "magma"])
 def test_color_maps_are_recognized(name):
     colormap = pytest.importorskip("matplotlib").colormaps[name]

@@ -46,6 +46,7 @@ def test_a_thin_mask_gets_its_exact_count():
     assert labels.max() + 1 == label(labels + 1, connectivity=1).max() == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "name"), [("fast", "extra"), ("small", "extra"), ("fast_flow", "flow")])
 def test_channels_outside_a_mask_have_no_effect(model, name):
     rows, cols = np.indices((90, 120))

@@ -158,6 +158,7 @@ def test_clusters_of_hot_pixels_do_not_darken_an_image():
     assert scale(image).std() > 0.45 * IMAGE.std()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mask", "masked array", "alpha"])
 def test_invalid_pixels_do_not_change_the_labels(segmenter, kind):
     results = []
@@ -342,6 +343,7 @@ def test_the_commands_stretch_videos_unless_a_value_range_is_given(tmp_path):
     assert errors[1] > 1.2 * errors[0]
 
 
+@pytest.mark.slow
 def test_evaluation_stretches_like_inference(segmenter, tmp_path):
     truth = np.int32(np.asarray(Image.fromarray(IMAGE).convert("L")) > 100)
     write_scenes(tmp_path, [make_scene()._replace(image_rgb=DARK, annotations=[truth])])

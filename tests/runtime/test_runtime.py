@@ -63,6 +63,7 @@ def test_only_scripts_change_allocator_settings(monkeypatch):
     assert settings == [(-4, 0), (-1, 1000)]  # M_MMAP_MAX and M_TRIM_THRESHOLD
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators are not affected")
 def test_reserved_heap_is_reused_until_it_is_released():
     program = """

@@ -39,6 +39,7 @@ def test_settings_are_chosen_and_stored(base_weights, own_data, tmp_path, suffix
     assert caplog.messages[-1] == f"settings of {out}: {chosen}"
 
 
+@pytest.mark.slow
 def test_composite_of_depth(base_weights, own_data, tmp_path, capsys):
     base, weights = load_model(base_weights), tmp_path / "depth.pth"
     model = CompositeSSNModel.on_top_of(base.model, 3, n_extra_channels=1)

@@ -350,6 +350,7 @@ def test_gray_may_join_rgb_but_other_bands_are_named(caplog):
     assert "four.tif has 4 bands" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_image_that_cannot_fit_is_refused_before_fitting():
     annotate(0)
     shape, tile = (2**19, 2**19), (2**13, 2**13)

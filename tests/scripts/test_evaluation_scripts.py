@@ -77,6 +77,7 @@ def test_the_table_names_the_model_and_the_files_keep_its_key(base_argv, tmp_pat
         assert set(re.findall(r"^\| (\w+) ", text, re.MULTILINE)) == {"method", name, "grid"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newer", [{"tiny_fraction", "rim_fraction"}, {"rim_fraction"}], ids=len)
 def test_resumed_run_keeps_the_defaults_of_its_version(bsds_root, tmp_path, newer):
     """Earlier versions had another default model, and fewer metrics."""

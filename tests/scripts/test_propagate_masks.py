@@ -106,6 +106,7 @@ def test_polygons_are_identified_by_their_names():
     assert run()[:, [32, 15], [27, 80]].tolist() == 3 * [[1, 2]]
 
 
+@pytest.mark.slow
 def test_a_second_run_replaces_only_unedited_masks(capsys):
     Image.fromarray(MASKS[0]).save("masks/0.png")
     np.testing.assert_array_equal(run(), run())
@@ -169,6 +170,7 @@ def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_ad
     assert after[3] == [first, second, third, background]
 
 
+@pytest.mark.slow
 def test_a_single_shot_carries_masks_across_a_shot_change(caplog):
     changed = np.where(MASKS[2, ..., None], FRAMES[2], astronaut()[300:364, 100:196])
     Image.fromarray(changed).save("clip/2.png")
@@ -178,6 +180,7 @@ def test_a_single_shot_carries_masks_across_a_shot_change(caplog):
     assert run([*ARGV, "--single_shot"])[2][MASKS[2]].mean() > 0.5
 
 
+@pytest.mark.slow
 def test_the_propagation_weights_are_used(capsys):
     Image.fromarray(MASKS[0]).save("masks/0.png")
     checkpoint = lib.read_checkpoint(PROPAGATION_WEIGHTS)
@@ -201,6 +204,7 @@ def test_a_mask_that_is_edited_during_a_run_is_kept(monkeypatch, caplog):
     assert "2.png was edited during this run" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_leaves_nothing_of_the_run_before(monkeypatch):
     Image.fromarray(MASKS[0]).save("masks/0.png")
     run()

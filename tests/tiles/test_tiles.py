@@ -245,6 +245,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*WRITERS, "pyramid of channels"])
 def test_a_window_equals_that_part_of_the_whole_file(kind):
     reader, window = ImageReader((0, 255)), np.s_[30:200, 50:333]
@@ -309,6 +310,7 @@ def test_what_cannot_fit_is_rejected_before_it_is_read(monkeypatch, options, mes
         segment.main(["a.tif", *options])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["damaged tile", "full disk", "Ctrl-C"])
 def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
     tifffile.imwrite("a.tif", IMAGE, tile=(64, 64), compression="zlib")

@@ -59,6 +59,7 @@ def test_the_cache_is_limited_in_bytes(kinds, is_cached, bsds_root, monkeypatch,
     assert ("held in memory" in caplog.text) == is_cached
 
 
+@pytest.mark.slow
 def test_batches_do_not_depend_on_workers_or_interruptions():
     dataset = SyntheticDataset(3)
     recipe = Recipe(n_annotations=1, crop_size=32, batch_size=2, n_steps=2)

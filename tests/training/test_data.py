@@ -177,6 +177,7 @@ def test_thin_and_sparse_objects_are_not_scribbles(kind, caplog):
     assert "scribbles" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "step", "width", "expected"),
     [

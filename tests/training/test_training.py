@@ -235,6 +235,7 @@ def test_validation_sets_whose_names_start_alike(train):
     assert np.shape(training.scores) == (1, training.gains[RGB_ALONE].n_samples) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_validations", [1, 4, 20])
 def test_runs_without_a_gain_are_not_said_to_gain(n_validations):
     """Scores differ by chance alone; the best validation looks better than the start in most runs."""

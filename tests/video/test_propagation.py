@@ -157,6 +157,7 @@ def test_a_second_call_gives_equal_masks_also_under_autocast(graph):
         np.testing.assert_array_equal(graph.propagate({4: MASKS[4]}), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [(0, 5), (8, 2)])
 def test_a_partial_mask_adds_its_object(two_disks, keys, caplog):
     graph, labels = two_disks
@@ -177,6 +178,7 @@ def test_an_object_that_ends_abruptly_is_named_with_the_option(two_disks, caplog
     assert all(part in message for part in ("frame 5", "label 1;", "--partial_masks", "partial=True"))
 
 
+@pytest.mark.slow
 def test_a_fast_pan_is_followed_in_a_single_shot(caplog):
     frames = np.stack([coffee()[100:164, left : left + 96] for left in range(100, 244, 24)])
     frames[MASKS[:6]] = 40, 70, 220
@@ -217,6 +219,7 @@ def test_a_corrected_label_holds_against_earlier_keyframes(graph):
     assert worst_iou(found[2:] == 2, MASKS[2:]) > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ignore_label", "expected"), [(None, 0), (255, 255), (-1, -1)])
 def test_a_shot_without_a_mask_is_reported(ignore_label, expected, caplog):
     graph = VideoGraph(SEGMENTER, [*FRAMES[:2], astronaut()[60:124, 150:246]])

@@ -84,6 +84,7 @@ def test_what_leaves_or_is_cut_never_returns():
     assert third.levels[0].labels.min() == second.levels[0].labels.max() + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n_covered", "returns"), [(3, True), (12, False)])
 def test_superpixels_return_after_they_were_covered(n_covered, returns):
     """Something appears in front for some frames; there, the flow of both directions does not agree."""
@@ -118,6 +119,7 @@ GIVEN_FLOWS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("find_flow", GIVEN_FLOWS.values(), ids=GIVEN_FLOWS)
 def test_tracks_follow_a_pan_and_end_at_a_shot_change(find_flow):
     frames = [*pan(), np.dstack(3 * [gravel()[:80, :120]])]
@@ -143,6 +145,7 @@ def test_given_flow_is_used():
     assert shares[0] > 0.7 > 0.5 > shares[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["buffer", "tensor", "pillow"])
 def test_formats_of_frames(kind):
     expected = track(pan(), [None, None], 24)
