@@ -240,3 +240,11 @@ def test_an_adapted_model_with_that_network_exports(plain_fusion, tmp_path, monk
     expected = Segmenter.from_checkpoint(tmp_path / "own.pth").features(make_quadrants(45, 70)[0], 9)
     found = programs[0].module()(expected[:, 15:20])
     torch.testing.assert_close(found, expected, rtol=1e-3, atol=0.05)
+
+
+@pytest.mark.integration
+def test_a_composite_with_that_network_and_a_scalar_channel_exports(plain_fusion, tmp_path):
+    loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
+    result = lib.export_model(loaded, tmp_path / "own.pt2")
+    assert result[:2] == (5 + loaded.model.n_descriptors, 20 + loaded.model.n_extra_features)
+    assert result.largest_difference < 1e-2
