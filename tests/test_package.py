@@ -18,11 +18,11 @@ import h5py
 import numpy as np
 import pytest
 from PIL import Image
-from programs import REPO_ROOT, run_python
 
 import ssn_superpixels
 from helpers import make_quadrants
 from lib.runtime.importing import _PrefixingLoader, prefix_imports
+from programs import REPO_ROOT, run_python
 from scenes import make_clip
 
 

@@ -5,12 +5,12 @@ import pytest
 import tifffile
 from hypothesis import given, settings, strategies as st
 from PIL import Image
-from programs import REPO_ROOT, run_python
 
 from lib.files.images import read_image
 from lib.files.stacks import open_stack
 from lib.files.videos import open_video
 from lib.runtime.errors import InputError
+from programs import REPO_ROOT, run_python
 
 MOVIE = np.random.default_rng(0).integers(0, 2**16, (6, 20, 31, 3), np.uint16)
 GRAY = MOVIE[..., 0].astype(np.uint8)

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from programs import start_python
 
 import inference_base_model
 from helpers import full_disk, make_quadrants
@@ -20,6 +19,7 @@ from lib.inference import Segmenter, image_files
 from lib.inference.options import ImageOptions
 from lib.runtime import threads
 from lib.runtime.errors import InputError, RunError
+from programs import start_python
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from programs import run_python
 from torch import nn
 
 import eval_optflow_composite_model
@@ -31,6 +30,7 @@ from lib.segmenter import Segmenter
 from lib.training import Recipe, tasks
 from lib.training.optimizers import build_optimizers
 from model import SSNModel
+from programs import run_python
 from scenes import make_scenes, write_scenes
 
 METHOD_PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")

@@ -11,7 +11,6 @@ from unittest.mock import Mock, patch
 
 import pytest
 import torch
-from programs import run_python
 from torch import backends
 from torch.torch_version import TorchVersion
 
@@ -23,6 +22,7 @@ from lib.runtime import memory, ranks
 from lib.runtime.device import full_precision, resolve_device, resolve_precision
 from lib.runtime.errors import InputError, missing_path, need
 from lib.runtime.signals import Stop, outlive_signals, stop_flag
+from programs import run_python
 from ssn_superpixels import Segmenter, shipped_weights
 
 CPU = torch.device("cpu")

@@ -14,12 +14,12 @@ import zipfile
 import numpy as np
 import pytest
 from PIL import Image
-from programs import run_python
 
 from demo.commands import NO_COMMAND
 from demo.notices import HOLES_LABEL
 from helpers import make_quadrants, write_geotiff, write_video
 from lib import FolderDataset, cli
+from programs import run_python
 from scenes import make_two_disks
 from ssn_superpixels import Segmenter, shipped_weights
 

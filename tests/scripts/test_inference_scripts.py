@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from programs import run_python
 from skimage.measure import label
 
 import inference_base_model
@@ -17,6 +16,7 @@ from helpers import fails_with
 from lib.cli import REPO_ROOT
 from lib.metrics import score_label_maps
 from lib.runtime.errors import RunError
+from programs import run_python
 
 DEMO = REPO_ROOT / "demo"
 

@@ -6,11 +6,11 @@ import time
 
 import pytest
 import torch
-from programs import REPO_ROOT, start_python
 
 from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
 from lib.training.run_folder import read_log
 from model import ContourNetwork
+from programs import REPO_ROOT, start_python
 
 N_KILLS = int(os.environ.get("N_KILLS", "2"))
 N_STEPS = 4 * N_KILLS

@@ -13,7 +13,6 @@ import pytest
 import tifffile
 import torch
 from PIL import Image
-from programs import REPO_ROOT, start_python
 from skimage.data import astronaut
 from skimage.measure import label
 
@@ -28,6 +27,7 @@ from lib.preprocessing.scaling import scale_image
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.signals import Stop, stop_flag
 from lib.tiles import grid, writing
+from programs import REPO_ROOT, start_python
 from ssn_superpixels import Segmenter, Superpixels, segment_in_tiles
 
 rasterio = pytest.importorskip("rasterio")
