@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import shutil
 import signal
 import socket
@@ -19,7 +18,6 @@ from demo.commands import NO_COMMAND
 from demo.notices import HOLES_LABEL
 from helpers import make_quadrants, write_geotiff, write_video
 from lib import FolderDataset, cli
-from programs import run_python
 from scenes import make_two_disks
 from ssn_superpixels import Segmenter, shipped_weights
 
@@ -63,12 +61,6 @@ signal.signal(signal.SIGUSR1, lambda *_: threading.Thread(target=compute_and_wri
 # Keep the browser from downloading updates, and from reaching any other host.
 OFFLINE = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
 OFFLINE.append("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
-# Without a GPU, drawing the animations of a waiting page takes as long as the work that it waits for.
-NO_ANIMATIONS = """
-const sheet = new CSSStyleSheet();
-sheet.replaceSync("*, ::before, ::after { animation: none !important; transition: none !important }");
-document.adoptedStyleSheets = [sheet];
-"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -136,7 +128,7 @@ def ask():
 def run_command(command, folder):
     """Run a command of the page in a folder that has the uploads."""
     command = re.sub(r"(?<=^python )|(?=trained_models/)", f"{cli.REPO_ROOT}/", command)
-    run_python(shlex.split(command)[1:], folder)
+    subprocess.run(command.replace("python", sys.executable, 1), shell=True, cwd=folder, check=True)
 
 
 def test_level_and_command_of_two_frames(ask, tmp_path):
@@ -202,9 +194,7 @@ def context():
         pytest.skip("needs Chromium")
     playwright.expect.set_options(timeout=60_000)  # milliseconds, on a machine under load
     with playwright.sync_playwright() as driver:
-        context = driver.chromium.launch(executable_path=CHROMIUM, args=OFFLINE).new_context()
-        context.add_init_script(NO_ANIMATIONS)
-        yield context
+        yield driver.chromium.launch(executable_path=CHROMIUM, args=OFFLINE).new_context()
 
 
 @pytest.fixture
