@@ -4,6 +4,8 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import threading
 import time
 
@@ -19,7 +21,6 @@ from lib.inference import Segmenter, image_files
 from lib.inference.options import ImageOptions
 from lib.runtime import threads
 from lib.runtime.errors import InputError, RunError
-from programs import start_python
 
 
 @pytest.fixture
@@ -275,15 +276,14 @@ def test_stopped_run_leaves_whole_files(photos, tmp_path, number):
     Image.open(photos / "a.png").resize((920, 600)).save(photos / "0.jpg")
     for idx in range(1, 200):
         (photos / f"{idx}.jpg").write_bytes((photos / "0.jpg").read_bytes())
-    command = [cli.REPO_ROOT / "inference_base_model.py", "--base_model_weights=none"]
+    command = [sys.executable, cli.REPO_ROOT / "inference_base_model.py", "--base_model_weights=none"]
     command += ["--image=photos", "--out=o", "--save_labels=o", "--save_annotations=all.json"]
-    process = start_python(command, tmp_path)
+    process = subprocess.Popen(command, cwd=tmp_path)
     while len(files_below(tmp_path / "o")) < 5:
-        assert process.is_alive()
+        assert process.poll() is None
         time.sleep(0.05)
     os.kill(process.pid, number)
-    process.join(60)
-    assert process.exitcode == 128 + number
+    assert process.wait(60) == 128 + number
     written = [file for file in files_below(tmp_path / "o") if file != ".lock"]
     assert 4 <= len(written) < 400
     for name in {name.rpartition(".")[0] for name in written}:
