@@ -77,7 +77,8 @@ def test_gradients(distance, is_masked, sample_step):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Anomaly Detection")
 @pytest.mark.parametrize("distance", DISTANCES)
-@pytest.mark.parametrize(("scale", "n_masked_rows"), [(0, None), (1000, None), (1, 12), (0, 27)])
+@pytest.mark.parametrize("n_masked_rows", [None, 12, 27])
+@pytest.mark.parametrize("scale", [0, 1, 1000])
 def test_gradient_penalty_is_finite_under_anomaly_detection(scale, n_masked_rows, distance):
     """Pixels of a flat area equal the mean of their cell, and a mask leaves some or all cells empty."""
     features = scale * make_features((27, 36), dtype=torch.float32)

@@ -82,7 +82,7 @@ def advised_options(caplog):
 
 
 @pytest.mark.slow
-def test_two_masks_in_ten_frames_beat_the_initial_model(caplog, monkeypatch):
+def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     for seed in range(4):
         write_video(f"bay{seed}", draw(seed, tuple(np.linspace(-3, 3, 10)), (120, 160)), [3, 6])
     options = ["--train_iter=16", "--batchsize=4", "--test_interval=16", "--hold_out=4"]
@@ -100,7 +100,6 @@ def test_two_masks_in_ten_frames_beat_the_initial_model(caplog, monkeypatch):
 
     for mask in Path("videos/masks").glob("*/00003.png"):  # Other frames of its videos are not new to it.
         mask.unlink()
-    monkeypatch.setattr(lib, "run_evaluation", lambda *_, **__: {})  # The warning comes before it.
     evaluation.main([*ON_VIDEOS, "--comp_model_weights=log/best_model.pth", "--nspix=8", *BRIEF])
     assert "3 of 4 images belong to the data" in caplog.text
 
