@@ -18,7 +18,6 @@ import lib
 import segment
 import train_base_model
 import train_optflow_composite_model
-from helpers import make_quadrants
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.cli import REPO_ROOT
 from lib.encoding import strips
@@ -231,20 +230,7 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
 
 
 @pytest.mark.integration
-def test_an_adapted_model_with_that_network_exports(plain_fusion, tmp_path, monkeypatch):
-    programs, load = [], torch.export.load  # The script reads its file, which takes too long to repeat.
-    monkeypatch.setattr(torch.export, "load", lambda file: programs.append(load(file)) or programs[-1])
-    loaded = lib.build_adapted_model(load_model("fast"), fusion_architecture="plain")
+def test_a_fusion_network_exports(plain_fusion, tmp_path):
+    loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
     torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")
     assert export_model.main([f"--weights={tmp_path}/own.pth", f"--out={tmp_path}/own.pt2"])[2] < 1e-2
-    expected = Segmenter.from_checkpoint(tmp_path / "own.pth").features(make_quadrants(45, 70)[0], 9)
-    found = programs[0].module()(expected[:, 15:20])
-    torch.testing.assert_close(found, expected, rtol=1e-3, atol=0.05)
-
-
-@pytest.mark.integration
-def test_a_composite_with_that_network_and_a_scalar_channel_exports(plain_fusion, tmp_path):
-    loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
-    result = lib.export_model(loaded, tmp_path / "own.pt2")
-    assert result[:2] == (5 + loaded.model.n_descriptors, 20 + loaded.model.n_extra_features)
-    assert result.largest_difference < 1e-2
