@@ -1,13 +1,14 @@
 """Run Python programs in other processes, without importing PyTorch again for each.
 
 The processes are forked from a server that has imported other packages, but nothing of this project. A test
-of what a program imports, or of how the interpreter exits, needs `subprocess` instead.
+of what a program imports, or of how the interpreter exits, needs `run_in_new_interpreter` instead.
 """
 
 import gc
 import multiprocessing
 import os
 import runpy
+import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -43,6 +44,15 @@ def run_python(arguments, folder, search_path=None):
         process.join()
         assert process.exitcode == 0, stderr.read_text()
         return stdout.read_text().splitlines()
+
+
+def run_in_new_interpreter(arguments, folder, search_path=""):
+    """Do the same as `run_python` in an interpreter that has imported nothing yet, which takes longer."""
+    environment = {**os.environ, "PYTHONPATH": str(search_path)}
+    command = [sys.executable, *arguments]
+    run = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    assert run.returncode == 0, run.stderr
+    return run.stdout.splitlines()
 
 
 def _run(arguments, folder, search_path, outputs, environment):

@@ -2,7 +2,6 @@
 
 import importlib.metadata
 import json
-import os
 import pickle
 import py_compile
 import re
@@ -22,17 +21,8 @@ from PIL import Image
 import ssn_superpixels
 from helpers import make_quadrants
 from lib.runtime.importing import _PrefixingLoader, prefix_imports
-from programs import REPO_ROOT, run_python
+from programs import REPO_ROOT, run_in_new_interpreter, run_python
 from scenes import make_clip
-
-
-def run_apart(command, folder, search_path=""):
-    """Run a new interpreter, for which only `search_path` is importable; return the lines that it prints."""
-    environment = {**os.environ, "PYTHONPATH": str(search_path)}
-    command = [sys.executable, *command]
-    run = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
-    assert run.returncode == 0, run.stderr
-    return run.stdout.splitlines()
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +56,7 @@ unwanted = [name for name in ("lib", "model") if name in sys.modules]
 unwanted += [name for name in ("av", "h5py", "matplotlib", "rasterio", "tensorboard") if name in loaded]
 print(json.dumps([labels.tolist(), kinds, unwanted]))
 """
-    labels, kinds, unwanted = json.loads(run_apart(["-c", program], tmp_path, site)[-1])
+    labels, kinds, unwanted = json.loads(run_in_new_interpreter(["-c", program], tmp_path, site)[-1])
     np.testing.assert_array_equal(labels, ssn_superpixels.superpixels(image, 12))
     assert kinds == ["base", "base", "composite"]
     assert unwanted == []
@@ -130,7 +120,8 @@ def editable(tmp_path_factory):
     clone, site = folder / "José's clone", folder / "site"
     skipped = shutil.ignore_patterns(".git", ".venv", ".tox", ".*cache", "log*", "docs", "tests")
     shutil.copytree(REPO_ROOT, clone, ignore=skipped)
-    (wheel,) = run_apart(["-c", "import hatchling.build as b; print(b.build_editable('..'))"], clone)
+    program = "import hatchling.build; print(hatchling.build.build_editable('..'))"
+    (wheel,) = run_in_new_interpreter(["-c", program], clone)
     zipfile.ZipFile(folder / wheel).extractall(site)
     with (clone / "lib/postprocessing/merge_cost.py").open("a") as file:
         file.write("print('edited')")
@@ -232,7 +223,7 @@ def test_a_network_of_the_user_unpickles_in_a_wheel(site, tmp_path):
     networks = shutil.copytree(site, tmp_path / "site") / "ssn_superpixels/lib/networks"
     (networks / "own.py").write_text("from lib.runtime.errors import RunError\nclass Own(RunError): ...")
     program = "import pickle; print(pickle.loads(b'cssn_superpixels.lib.networks.own\\nOwn\\n.').__name__)"
-    assert run_apart(["-c", program], tmp_path, "site") == ["Own"]
+    assert run_in_new_interpreter(["-c", program], tmp_path, "site") == ["Own"]
 
 
 @pytest.mark.integration
@@ -271,7 +262,7 @@ def test_the_bytecode_of_an_unchanged_file_is_not_used(tmp_path):
     (tmp_path / "lib/own.py").write_text("import lib\n")
     py_compile.compile(str(tmp_path / "lib/own.py"))
     program = "import sys, ssn_superpixels.lib.own; print('lib' in sys.modules)"
-    assert run_apart(["-c", program], tmp_path) == ["False"]
+    assert run_in_new_interpreter(["-c", program], tmp_path) == ["False"]
 
 
 @pytest.mark.integration
