@@ -112,7 +112,9 @@ def test_a_composite_starts_from_its_network_and_keeps_it_for_rgb(adapted, tmp_p
 
 def test_a_run_continues_from_it_and_never_ends_worse(adapted, data, tmp_path, caplog):
     caplog.set_level(logging.INFO)
-    adapt(data, tmp_path, f"--init_weights {adapted} --train_iter 2 --test_interval 2 --lr 0.1 --ema_decay 0")
+    harmful = "--train_iter 2 --test_interval 2 --lr 0.1 --ema_decay 0"
+    # On the two images that are held out by default, the harm would be within the noise.
+    adapt(data, tmp_path, f"--init_weights {adapted} {harmful} --hold_out 2")
     assert lib.have_same_weights(
         *(lib.load_model(each).model for each in (adapted, tmp_path / "best_model.pth"))
     )
