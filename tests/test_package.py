@@ -104,7 +104,7 @@ def test_the_wheel_adapts_evaluates_and_classifies(site, tmp_path):
         file.unlink()
     options = "--data_root cells/annotated --recipe adapt --train_iter 1 --batchsize 1"
     *log, advice = run(f"train_base_model {options}")
-    assert any("model to python -m ssn_superpixels.classify_superpixels" in line for line in log)
+    assert re.search(r"model to .*python.* -m ssn_superpixels\.classify_superpixels", "\n".join(log))
     run_python(shlex.split(advice.rpartition(": ")[2])[1:], tmp_path, site)
     assert (tmp_path / "log/overlays/00.png").is_file()
     options = "--data_root cells/annotated --base_model_weights log/best_model.pth"

@@ -1,5 +1,6 @@
 """Extra channels of images in files beside them: every format, and every way to name them."""
 
+import re
 import shlex
 from pathlib import Path
 
@@ -139,7 +140,7 @@ def test_a_sky_without_depth_is_reported(tmp_path, caplog, far):
     logged.clear()
     values = np.where(np.arange(20)[:, None] < 5, far, VALUES / 1000)
     ChannelFiles(tmp_path / "a.jpg", [write(tmp_path / "a.npy", values)]).read(SHAPE)
-    assert f"a.npy is {far:g}, which is far from its other values" in caplog.text
+    assert float(re.search(r"a\.npy is (\S+), which is far from its other values", caplog.text)[1]) == far
 
 
 def test_channels_lie_beside_their_photos(photos, tmp_path):

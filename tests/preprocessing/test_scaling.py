@@ -237,8 +237,10 @@ def test_overlays_show_the_scaled_image_and_statistics_the_stored_values(tmp_pat
     ]
     segment.main([str(tmp_path / "a.png"), "--nspix=60", *outputs])
     assert np.ptp(read_image(tmp_path / "o.png")) > 150
-    _, _, _, (sizes, means) = pyogrio.raw.read(tmp_path / "o.gpkg", columns=["n_pixels", "mean_1"])
-    assert np.average(means, weights=sizes) == pytest.approx(29_000 + IMAGE[..., 0].mean())
+    about, _, _, fields = pyogrio.raw.read(tmp_path / "o.gpkg")
+    columns = dict(zip(about["fields"], fields, strict=True))
+    mean = np.average(columns["mean_1"], weights=columns["n_pixels"])
+    assert mean == pytest.approx(29_000 + IMAGE[..., 0].mean())
 
 
 @pytest.mark.parametrize(

@@ -429,12 +429,13 @@ def read_objects(image):
 def test_the_same_cells_are_measured_alike_however_they_are_stored(caplog):
     annotate_gray(np.uint16(257))
     image, inverting = draw_gray_cells(1)[0], np.tile(np.arange(255, -1, -1, dtype=np.uint16) * 256, (3, 1))
+    color_map_tag = 320, "H", inverting.size, inverting.ravel().tolist()  # Old tifffile needs it for 16 bits.
     files = {
         "plain.tif": (image, "um", 2, {}),
         "table.tif": (image, r"\u00B5m", 2, {"colormap": inverting}),
         "zero_is_white.tif": (image, "Microns", 2, {"photometric": "miniswhite"}),
         "wide.tif": (image * np.uint16(257), "nanometre", 0.002, {}),
-        "wide_table.tif": (image * np.uint16(257), "mm", 2000, {"colormap": inverting}),
+        "wide_table.tif": (image * np.uint16(257), "mm", 2000, {"extratags": [color_map_tag]}),
     }
     for name, (pixels, unit, count, options) in files.items():
         scale = {"resolution": (count, count), "metadata": {"unit": unit}}
