@@ -10,6 +10,7 @@ import pytest
 from PIL import Image
 
 from lib.datasets.folder import FolderDataset
+from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 
 HEIGHT, WIDTH = 20, 60
@@ -336,3 +337,12 @@ def test_json_syntax_error_is_reported_with_its_line(tmp_path, place):
     (tmp_path / "notes/a.json").write_text('{\n"shapes": []\n"imagePath": "a.jpg"}')
     with pytest.raises(InputError, match=r"a\.json .*JSON syntax error: .* line 3"):
         read(tmp_path / "images", label_places=[str(tmp_path / place)])
+
+
+@pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.uint32, np.uint64, np.int8])
+def test_the_ignored_label_of_an_array_is_void_in_any_dtype(tmp_path, dtype):
+    write(tmp_path / "a.jpg", 0)
+    labels = np.tile(np.arange(WIDTH) // 20, (HEIGHT, 1))
+    np.save(tmp_path / "a.npy", labels.astype(dtype))
+    (image,) = FolderDataset(tmp_path, ignore_label=2)
+    np.testing.assert_array_equal(image.annotations[0], np.where(labels == 2, VOID, labels))
