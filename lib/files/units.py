@@ -13,8 +13,8 @@ _MICROMETERS |= {"a": 1e-4, "angstrom": 1e-4, "u": 1, "micron": 1, "meter": 1e6,
 
 def to_micrometers(unit: str) -> float | None:
     """Return the length of a unit such as "nm" or "Microns" in micrometers, or None if it is unknown."""
-    # ImageJ and ilastik escape the characters beyond ASCII.
-    unit = re.sub(r"\\+(?:u|x)([0-9a-fA-F]{2,4})", lambda code: chr(int(code[1], 16)), unit)
+    # ImageJ and ilastik escape the characters beyond ASCII. Recent tifffile drops the backslash of \x.
+    unit = re.sub(r"(?:\\+[ux]|^x)([0-9a-fA-F]{2,4})", lambda code: chr(int(code[1], 16)), unit)
     unit = unicodedata.normalize("NFKD", unit).casefold().replace("\N{GREEK SMALL LETTER MU}", "u")
     unit = re.sub(r"[\s\-\u0300-\u036f]", "", unit)  # This removes the accents of angstrom too.
     return _MICROMETERS.get(re.sub(r"(?<=...)e?s$", "", unit.replace("metre", "meter")))

@@ -40,7 +40,7 @@ def imagej(unit, resolution=(2, 4), tag="none"):
     return {"description": about, "metadata": None, "resolution": resolution, "resolutionunit": tag}
 
 
-MICROMETERS = "micron", "Microns", "uM", "micrometres", "\u00b5m", r"\u00B5m", r"\u03BCm", r"\xb5m"
+MICROMETERS = "micron", "Microns", "uM", "micrometres", "\u00b5m", r"\u00B5m", r"\u03BCm", r"\xb5m", "xb5m"
 
 
 @pytest.mark.parametrize(
