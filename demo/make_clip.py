@@ -91,7 +91,7 @@ def main(folder: Path = DEMO_DIR) -> None:
 
     with av.open(str(folder / "horse.mp4"), "w") as container:
         stream = container.add_stream("libx264", rate=FRAME_RATE, options={"crf": "18"})
-        stream.height, stream.width = VIDEO.shape
+        stream.codec_context.height, stream.codec_context.width = VIDEO.shape
         for frame, _ in draw_video():
             container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
         container.mux(stream.encode())

@@ -45,7 +45,8 @@ def open_within_limits(path: Path, max_megapixels: float) -> Video:
         stream = container.streams.best("video")
         if stream is not None and stream.codec_context is not None:
             n_packets = sum(1 for _ in islice(container.demux(stream), 3 * MAX_FRAMES))
-            check(n_packets // 2, (stream.height, stream.width))  # An interlaced frame may have two packets.
+            shape = stream.codec_context.height, stream.codec_context.width
+            check(n_packets // 2, shape)  # An interlaced frame may have two packets.
     video = lib.open_video(path)
     check(len(video), next(video.read_raw()).shape)
     if len(video) < 2:

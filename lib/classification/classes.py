@@ -60,7 +60,7 @@ class Classes:
             indices = np.array([VOID, *(self.names.index(to_name(key)) for key in legend.keys.values())])
             if not legend.are_instances:
                 components = find_components(numbers)
-                indices = indices[np.append(0, label_of_regions(components - 1, numbers))]
+                indices = indices[np.append(np.int32(0), label_of_regions(components - 1, numbers))]
                 numbers = components
             n_pixels = np.bincount(numbers.ravel(), minlength=len(indices))
             sizes = np.where(np.isin(indices, self.foreground), n_pixels, np.inf)
