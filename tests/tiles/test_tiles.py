@@ -19,7 +19,6 @@ from skimage.measure import label
 import segment
 from helpers import write_frames
 from lib.encoding.encoder import Encoder
-from lib.files.gdal import import_rasterio
 from lib.files.images import ImageReader, read_image
 from lib.files.tiff import has_windows
 from lib.inference import jobs
@@ -262,7 +261,7 @@ def test_a_window_equals_that_part_of_the_whole_file(kind):
     assert part.has_separate_bands == expected.has_separate_bands
     difference = scale_image(part, None, (0, 255)).astype(int) - scale_image(expected, None, (0, 255))
     # GDAL before 3.10 reads the colors of Pillow's palettes one level too dark.
-    is_darker = kind == "palette" and not import_rasterio().env.GDALVersion.runtime().at_least("3.10")
+    is_darker = kind == "palette" and not rasterio.env.GDALVersion.runtime().at_least("3.10")
     assert np.abs(difference).mean() <= (kind in ("YCbCr", "CMYK") or is_darker)
 
 
