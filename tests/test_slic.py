@@ -6,8 +6,9 @@ import torch
 import torch.nn.functional as F
 
 from helpers import NEEDS_FULL_GRAPH, SHAPES_AND_COUNTS
+from lib.cell_grid import CellGrid, compute_grid_shape
 from lib.runtime.defaults import DISTANCES
-from lib.slic import CellGrid, compute_grid_shape, slic, slic_labels
+from lib.slic import slic, slic_labels
 
 
 def make_features(shape, *, batch=2, channels=4, dtype=torch.float64):
