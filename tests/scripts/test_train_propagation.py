@@ -3,6 +3,7 @@
 import logging
 import re
 import shutil
+import signal
 
 import numpy as np
 import pytest
@@ -12,7 +13,8 @@ import lib
 import train_propagation
 from helpers import fails_with, write_frames
 from lib.datasets.davis import read_split
-from lib.training import propagation_clips
+from lib.runtime.signals import Stop, stop_flag
+from lib.training import propagation, propagation_clips
 from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
@@ -46,6 +48,29 @@ def test_the_trained_network_propagates_a_mask(argv, caplog, capsys):
     graph = VideoGraph(Segmenter.from_checkpoint(), frames, propagation_weights=weights)
     assert np.mean(graph.propagate({0: masks[0]}) == masks) > 0.97
     assert "would be overwritten" in fails_with(train_propagation.main, argv, capsys)
+
+
+@pytest.fixture
+def examples(argv, tmp_path, bsds_root):
+    datasets = lib.DAVISDataset(tmp_path, "train"), lib.BSDSDataset(bsds_root, "train")
+    return lib.build_examples(*datasets, 1, "training")
+
+
+@pytest.mark.slow
+def test_short_runs_work_and_improve_on_their_clip(examples):
+    networks = [lib.train_propagator(examples, examples, n_steps, seed=0) for n_steps in (1, 19)]
+    assert propagation.validate(networks[1], examples) > propagation.validate(networks[0], examples)
+
+
+@pytest.mark.slow
+def test_a_signal_stops_the_training(examples, monkeypatch):
+    def validate(*_):
+        signal.raise_signal(signal.SIGTERM)
+        return 0.0
+
+    monkeypatch.setattr(propagation, "validate", validate)
+    with stop_flag.set_by_signals(), pytest.raises(Stop):
+        lib.train_propagator(examples, examples, 2, seed=0)
 
 
 def test_clips_keep_the_object_labels_and_repeat_for_a_seed(argv, tmp_path, bsds_root):
