@@ -137,7 +137,8 @@ def resolve_device(name: str) -> torch.device:
 
     Raises an InputError if `name` is not one of the choices, or the device is not available.
     """
-    if name == "auto":
+    is_automatic = name == "auto"
+    if is_automatic:
         name = "cuda" if torch.cuda.is_available() else "cpu"
     if not re.fullmatch(r"cpu|mps(:0)?|cuda(:\d+)?", name):
         raise InputError(f"{name}: expected auto, cpu, mps or cuda[:N]", parameter="device")
@@ -154,7 +155,18 @@ def resolve_device(name: str) -> torch.device:
         found = f"{n_devices} {device.type.upper()} devices"
         raise InputError(f"{name}: this machine has {found}{needed}", parameter="device")
     if device.type == "cuda":
-        torch.cuda.set_device(idx)
+        try:  # CUDA is also "available" if this build of PyTorch has no kernels for the GPU.
+            torch.cuda.set_device(idx)
+            torch.ones(1, device=device).item()
+        except RuntimeError as error:
+            if "no kernel image" not in str(error):
+                raise
+            problem = f"PyTorch {torch.__version__} has no kernels for {torch.cuda.get_device_name(idx)}"
+            if not is_automatic:
+                text = f"{name}: {problem}; install a build that supports this GPU, or use cpu"
+                raise InputError(text, parameter="device") from error
+            logger.warning("%s, so the CPU is used; install a build that supports this GPU", problem)
+            return torch.device("cpu")
     check_device(device)
     return torch.device(device.type, idx)
 

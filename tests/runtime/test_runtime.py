@@ -115,6 +115,20 @@ def test_device_precision_and_workers():
     assert 1 <= usable_workers(10_000) <= os.cpu_count()
 
 
+def test_a_gpu_without_kernels_is_not_used(monkeypatch, caplog):
+    def launch(*_, **__):
+        raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
+
+    answers = {"is_available": True, "device_count": 1, "set_device": None, "get_device_name": "Tesla P100"}
+    for name, answer in answers.items():
+        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
+    monkeypatch.setattr(torch, "ones", launch)
+    assert resolve_device("auto") == torch.device("cpu")
+    assert "no kernels for Tesla P100, so the CPU is used" in caplog.text
+    with pytest.raises(InputError, match="no kernels for Tesla P100; .* or use cpu"):
+        resolve_device("cuda")
+
+
 def test_mps_is_accepted_where_it_exists(monkeypatch):
     monkeypatch.setattr(backends.mps, "is_available", lambda: True)
     monkeypatch.setattr(torch, "__version__", TorchVersion("2.9.1"))
