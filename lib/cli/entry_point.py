@@ -3,6 +3,7 @@
 import argparse
 import atexit
 import difflib
+import gc
 import logging
 import os
 import re
@@ -290,6 +291,7 @@ def run(main: Callable[[], object]) -> NoReturn:
         if stop_flag.has_busy_threads:  # After a second Ctrl-C, Python would still wait for them.
             os._exit(status)
     atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)  # Ctrl-C while Python ends: no traceback
+    atexit.register(gc.freeze)  # All files are closed, so Python can skip its slow final garbage collection.
     ranks.exit_status = status
     sys.exit(status)
 
