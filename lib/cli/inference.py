@@ -371,16 +371,16 @@ def segment_inputs(
         segmenter.model.compile_network()
     if args.profile:
         segmenter.stopwatch = lib.Stopwatch(segmenter.device)
-    for_tracking = lib.FlowSettings(preset=lib.choose_preset(loaded.model.pipeline))
-    flow = _flow_settings(args, loaded) if takes_flow else for_tracking
+    flow = _flow_settings(args, loaded) if takes_flow else None
     try:
         if args.video is None:
             find_extras: lib.FindExtras | None = None
-            if takes_flow:
+            if flow is not None:
                 find_extras = partial(lib.flows_of_images, settings=flow, reader=reader)
             elif channels is not None:
                 find_extras = partial(_find_channels, args, loaded)
             return lib.segment_images(segmenter, _read_options(args, lib.ImageOptions), reader, find_extras)
+        flow = flow or lib.FlowSettings(preset=lib.choose_preset(loaded.model.pipeline))  # for tracking
         options = _read_options(args, lib.VideoOptions)
         with preparing_run():
             video = lib.open_video(args.video, every=args.every, reader=reader)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+VECTOR_SUFFIXES = (".geojson", ".gpkg", ".shp", ".kml", ".kmz", ".fgb")
 HOW_TO_INSTALL = "pip install rasterio pyogrio"
 NEEDS_PYOGRIO = f"GeoPackages need pyogrio: {HOW_TO_INSTALL}"
 
