@@ -107,24 +107,15 @@ def test_safetensors_of_another_program(tmp_path):
     assert equal_weights(load_model(path).model, model)
 
 
-@pytest.fixture
-def set_checksums():
-    """Return PyTorch's switch for the checksums of saved files, which conftest.py turns off."""
-    before = torch.serialization.get_crc32_options()
-    yield torch.serialization.set_crc32_options
-    torch.serialization.set_crc32_options(before)
-
-
-def test_weights_without_checksums(base_weights, tmp_path, set_checksums):
-    set_checksums(False)
+def test_weights_without_checksums(base_weights, tmp_path, real_saving):
+    torch.serialization.set_crc32_options(False)
     torch.save(read_checkpoint(base_weights), tmp_path / "model.pth")
     assert equal_weights(load_model(tmp_path / "model.pth").model, load_model(base_weights).model)
 
 
 @pytest.mark.parametrize("suffix", [".pth", ".safetensors"])
-def test_damaged_files(suffix, base_weights, tmp_path, set_checksums):
+def test_damaged_files(suffix, base_weights, tmp_path, real_saving):
     """Cut short, and with a changed byte in a tensor."""
-    set_checksums(True)
     path = tmp_path / f"model{suffix}"
     save_checkpoint(read_checkpoint(base_weights), path)
     content = path.read_bytes()

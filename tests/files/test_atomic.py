@@ -15,6 +15,8 @@ from lib.files.atomic import atomic_path, check_output_file, own_folder, prepare
 from lib.files.hdf5 import open_hdf5, write_hdf5
 from lib.runtime.errors import InputError, RunError
 
+pytestmark = pytest.mark.usefixtures("real_saving")
+
 OWNER = """
 import sys
 from pathlib import Path
