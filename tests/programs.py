@@ -1,7 +1,7 @@
 """Run Python programs in other processes, without importing PyTorch again for each.
 
-The processes are forked from a server that has imported other packages, but nothing of this project. A test
-of what a program imports, or of how the interpreter exits, needs `run_in_new_interpreter` instead.
+On Linux, the processes are forked from a server that has imported other packages, but nothing of this
+project. A test of what a program imports, or of its exit handlers, needs `run_in_new_interpreter` instead.
 """
 
 import gc
@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 from types import ModuleType
 
 REPO_ROOT = Path(__file__).parent.parent
-# Both methods pickle the arguments of a process. Windows can only spawn, and imports everything again.
-CONTEXT = multiprocessing.get_context("spawn" if sys.platform == "win32" else "forkserver")
+# Both methods pickle the arguments of a process. Windows cannot fork, and on macOS it is unsafe.
+CONTEXT = multiprocessing.get_context("forkserver" if sys.platform == "linux" else "spawn")
 CONTEXT.set_forkserver_preload(
     [
         *("torch._dynamo", "torch.utils.tensorboard", "matplotlib.figure", "h5py", "scipy.io", "scipy.stats"),

@@ -13,7 +13,7 @@ jobs:
         os: [ubuntu-latest, macos-latest, windows-latest]
         python: ["3.11", "3.12"]
     runs-on: ${{ matrix.os }}
-    # Tests of signals, locks and limits need POSIX. On Windows, failures are shown but do not count.
+    # Tests of locks and limits need POSIX. On Windows, failures are shown but do not count.
     continue-on-error: ${{ matrix.os == 'windows-latest' }}
     timeout-minutes: 60
     defaults:

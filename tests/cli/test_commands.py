@@ -197,6 +197,7 @@ def test_python_warnings_look_like_logged_ones_and_name_their_file():
 
 
 @pytest.mark.slow
+@pytest.mark.posix_signals
 def test_ctrl_c_while_a_script_ends_prints_nothing():
     program = (
         "import atexit, time\nfrom lib import cli\n"

@@ -272,6 +272,7 @@ def test_out_of_core_gives_the_same_files(photos, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.posix_signals
 def test_stopped_run_leaves_whole_files(photos, tmp_path, number):
     Image.open(photos / "a.png").resize((920, 600)).save(photos / "0.jpg")
     for idx in range(1, 200):

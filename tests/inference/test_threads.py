@@ -88,6 +88,7 @@ def test_batchsize_limits_the_frames_in_progress(callers):
 
 @pytest.mark.parametrize("batchsize", [1, 3])
 @pytest.mark.parametrize("run", [segment_folder, segment_video])
+@pytest.mark.posix_signals
 def test_ctrl_c_abandons_the_work_in_progress(run, batchsize, monkeypatch, caplog):
     all_started, finished = threading.Barrier(batchsize), []
 

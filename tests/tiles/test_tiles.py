@@ -313,7 +313,9 @@ def test_what_cannot_fit_is_rejected_before_it_is_read(monkeypatch, options, mes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("failure", ["damaged tile", "full disk", "Ctrl-C"])
+@pytest.mark.parametrize(
+    "failure", ["damaged tile", "full disk", pytest.param("Ctrl-C", marks=pytest.mark.posix_signals)]
+)
 def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
     tifffile.imwrite("a.tif", IMAGE, tile=(64, 64), compression="zlib")
     for name in ("o.tif", "l.tif"):
@@ -336,6 +338,7 @@ def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
 
 
 @pytest.mark.integration
+@pytest.mark.posix_signals
 def test_a_cluster_gives_the_same_labels_although_a_worker_is_killed():
     from distributed import Client, LocalCluster
     from distributed.diagnostics.plugin import SchedulerPlugin
