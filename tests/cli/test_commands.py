@@ -210,6 +210,16 @@ def test_ctrl_c_while_a_script_ends_prints_nothing():
         assert (process.stderr.read(), process.wait()) == (b"", 0)
 
 
+def test_a_script_ends_with_its_exit_handlers_but_without_a_garbage_collection():
+    program = """
+import atexit, gc
+from lib import cli
+atexit.register(lambda: print(gc.get_freeze_count() > len(gc.get_objects())))
+cli.run(lambda: None)
+"""
+    assert start(program).stdout == "True\n"
+
+
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.slow
 def test_full_output_ends_a_script_quietly():
