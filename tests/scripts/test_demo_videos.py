@@ -16,8 +16,9 @@ import lib
 import propagate_masks
 from demo import videos
 from demo.annotated_video import AnnotatedVideo, CancelledError
-from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, ObjectMap, View, add_click
+from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, View, add_click
 from demo.commands import build_video_command
+from demo.objects import ObjectMap
 from demo.segmenting import RecentSuperpixels, segment
 from demo.settings import Settings
 from demo.visitor import Visitor
