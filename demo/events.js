@@ -7,15 +7,18 @@
     const FIELDS = "#set_mode, #choose, #rename";
     const SHORTCUTS = { n: "new_object", z: "undo" };
     const FRAME_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
+    const MIN_STROKE_LENGTH = 6; // pixels of the screen; a shorter drag is a click with an unsteady hand.
 
     // The events that Gradio has yet to send, by the ID of their widget.
     const pending = { mark: [], new_object: [], undo: [], clear: [], zoom_out: [] };
     const imageSizes = new WeakMap();
     let nEvents = 0;
-    let hasRightClicked = false;
+    let drag = null; // the event that pressed the pointer, its path, and its trail once it is a stroke
 
     // Gradio calls this function for each edit that it sends to the server.
     window.takeEvent = (id) => pending[id]?.shift() ?? { order: ++nEvents };
+
+    window.hasUnsentMarks = () => pending.mark.length > 0;
 
     function recordButton({ target }) {
         const id = target.closest("button")?.id;
@@ -33,31 +36,68 @@
         if (target.matches?.(IMAGES)) imageSizes.set(target, [target.naturalWidth, target.naturalHeight]);
     }
 
-    function sendClick({ target, clientX, clientY }, isNegative) {
-        const [width, height] = imageSizes.get(target) ?? [target.naturalWidth, target.naturalHeight];
+    // Convert the position of a pointer event to a pixel of an image.
+    function locate(image, { clientX, clientY }) {
+        const [width, height] = imageSizes.get(image) ?? [image.naturalWidth, image.naturalHeight];
         // The image is centered in its element, and is never upsampled.
-        const box = target.getBoundingClientRect();
+        const box = image.getBoundingClientRect();
         const scale = Math.min(box.width / width, box.height / height, 1);
         const x = Math.round((clientX - box.left - box.width / 2) / scale + width / 2);
         const y = Math.round((clientY - box.top - box.height / 2) / scale + height / 2);
-        if (x < 0 || x >= width || y < 0 || y >= height) return;
-        const isOnResult = target.closest(".result") !== null;
-        pending.mark.push({ order: ++nEvents, x, y, is_negative: isNegative, is_on_result: isOnResult });
+        return { x, y, isInside: x >= 0 && x < width && y >= 0 && y < height };
+    }
+
+    function startDrag(event) {
+        cancelDrag(); // A second finger zooms the page.
+        const isSecondFinger = event.pointerType === "touch" && !event.isPrimary;
+        if (!event.target.matches(IMAGES) || ![0, 2].includes(event.button) || isSecondFinger) return;
+        drag = { start: event, path: [locate(event.target, event)], trail: null };
+    }
+
+    function continueDrag(event) {
+        if (!drag?.start.target.closest(".result")) return;
+        if (event.buttons === 0) return finishDrag(); // A menu of the browser has taken the release.
+        const { target, clientX, clientY } = drag.start;
+        if (!drag.trail) {
+            if (Math.hypot(event.clientX - clientX, event.clientY - clientY) < MIN_STROKE_LENGTH) return;
+            const trail = `<svg class="trail"><polyline points="${clientX},${clientY}"/></svg>`;
+            document.body.insertAdjacentHTML("beforeend", trail);
+            drag.trail = document.body.lastElementChild;
+        }
+        const line = drag.trail.firstElementChild;
+        // A busy browser joins several moves into one event, which would cut the corners of the stroke.
+        for (const move of event.getCoalescedEvents?.() ?? [event]) {
+            drag.path.push(locate(target, move));
+            line.setAttribute("points", `${line.getAttribute("points")} ${move.clientX},${move.clientY}`);
+        }
+    }
+
+    function cancelDrag() {
+        drag?.trail?.remove();
+        drag = null;
+    }
+
+    function finishDrag() {
+        if (!drag) return;
+        const { start, path, trail } = drag;
+        cancelDrag();
+        const first = path.findIndex((point) => point.isInside);
+        if (first < 0) return;
+        pending.mark.push({
+            order: ++nEvents,
+            x: path[first].x,
+            y: path[first].y,
+            path: trail ? path.slice(first).map(({ x, y }) => [x, y]) : [],
+            is_negative: start.button === 2 || start.shiftKey || start.altKey || start.ctrlKey || start.metaKey,
+            is_on_result: start.target.closest(".result") !== null,
+        });
         document.getElementById("mark").click();
     }
 
-    function handleClick(event) {
-        // Safari reports a Control-click both as a right click and as a click.
-        if (!event.target.matches(IMAGES) || hasRightClicked) return;
-        sendClick(event, event.shiftKey || event.altKey || event.ctrlKey || event.metaKey);
-    }
-
-    function handleRightClick(event) {
-        // A long press on a touch screen keeps its menu.
-        if (!event.target.matches(IMAGES) || event.pointerType === "touch") return;
-        event.preventDefault();
-        hasRightClicked = true;
-        sendClick(event, true);
+    // The browser would open a menu, or drag the image away. A long press on a touch screen keeps its menu.
+    function preventDefault(event) {
+        if (event.pointerType === "touch") cancelDrag();
+        else if (event.target.matches?.(IMAGES)) event.preventDefault();
     }
 
     // The arrow keys change the frame of a video, unless they belong to another slider or to the player.
@@ -91,9 +131,12 @@
         document.addEventListener(type, recordField, beforeGradio);
     }
     document.addEventListener("load", recordSize, beforeGradio);
-    document.addEventListener("pointerdown", () => (hasRightClicked = false), beforeGradio);
     document.addEventListener("click", recordButton, beforeGradio);
-    document.addEventListener("click", handleClick, beforeGradio);
-    document.addEventListener("contextmenu", handleRightClick, beforeGradio);
+    document.addEventListener("pointerdown", startDrag, beforeGradio);
+    document.addEventListener("pointermove", continueDrag, beforeGradio);
+    document.addEventListener("pointerup", finishDrag, beforeGradio);
+    document.addEventListener("pointercancel", cancelDrag, beforeGradio);
+    document.addEventListener("contextmenu", preventDefault, beforeGradio);
+    document.addEventListener("dragstart", preventDefault, beforeGradio);
     document.addEventListener("keydown", handleKey, beforeGradio);
 }

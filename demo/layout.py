@@ -8,8 +8,8 @@ from demo.commands import COLORS
 from demo.downloads import OVERLAY, SUPERPIXELS
 from demo.notices import HOLES_LABEL
 from demo.videos import MAX_FRAMES
-from demo.visitor import Visitor
 from lib.cli import REPO_ROOT
+from lib.cli.entry_point import with_commands
 
 RGB, DEPTH, FLOW = INPUTS = ("RGB", "RGB + depth", "RGB + flow")
 CAT, *CLIP = [str(REPO_ROOT / "demo" / name) for name in ("cat.jpg", "clip/00000.jpg", "clip/00001.jpg")]
@@ -19,14 +19,18 @@ EXAMPLES = {  # The image, the second file, the input and the video.
     "Moving gravel": [*CLIP, FLOW, None],
     "Camouflaged horse (video)": [None, None, RGB, HORSE],
 }
-LIFETIME = 3600  # seconds until uploads, results and the state of a visitor are deleted.
 
 # `events.js` only maps clicks correctly if the visualization is not enlarged beyond its 1000 pixels.
 STYLE = """
 .result img { max-width: 1000px; max-height: clamp(360px, 100vh - 245px, 1000px); }
 .column:has(> .row #frame) .result img { max-height: clamp(300px, 100vh - 320px, 1000px); }
 .result img { margin: auto; }
-#progress { min-height: 100px; }
+#progress progress { width: 100%; }
+.result img { touch-action: pinch-zoom; user-select: none; }
+.trail { position: fixed; inset: 0; width: 100%; height: 100%; z-index: 1000; pointer-events: none; }
+.trail { fill: none; stroke: white; stroke-width: 3; filter: drop-shadow(0 0 1px black); }
+#notice { position: fixed; inset: 0 0 auto; z-index: 2000; padding: 14px; text-align: center; }
+#notice { color: black; background: #ffd466; }
 .result img, .source img { cursor: crosshair; }
 .upload .icon-wrap { display: none; }
 .upload .wrap { font-size: 13px; }
@@ -36,13 +40,15 @@ STYLE = """
 
 _OVERLAYS = [("Boundaries", "boundaries"), ("Mean colors", "mean_colors"), ("Label colors", "label_colors")]
 _TITLE = """## Superpixels and interactive segmentation
-Click an object to select it. A right click or a Shift-click is negative, and removes an area. \
-**N** starts a new object, and **Z** undoes. Zoom in on small objects. \
-A focus click gives an area more superpixels. Changed settings apply from the next object on."""
+Click an object to select it, or drag to paint superpixels. The right button or Shift removes an area. \
+**N** starts a new object, and **Z** undoes. Zoom in on small objects. A focus click gives an area more \
+superpixels. Changed settings apply to the next stroke, and to the clicks of the next object."""
 _VIDEO_TITLE = """## Superpixels and interactive segmentation
-Click an object to select it, and press **Propagate**. To correct a mask, choose its frame and its object, \
-click, and propagate again. A right click or a Shift-click is negative, and removes an area. \
+Click an object or drag to paint superpixels, and press **Propagate**. To correct a mask, choose its frame \
+and its object, edit it, and propagate again. The right button or Shift removes an area. \
 **N** starts a new object, **Z** undoes, and the **arrow keys** change the frame."""
+_NAME_INFO = '"cat 1" and "cat 2" share a category.'
+_VIDEO_NAME_INFO = "It is saved in class_names.txt."
 _TRAINING = """Label every object in an image, because training treats the rest as background. \
 Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
 
@@ -63,7 +69,7 @@ To use the new model here, upload `log_videos/best_model.pth` under *Model and s
 
 def describe_training(channels: str) -> str:
     """Return the text on how to train a model for one of the `INPUTS`."""
-    return _TRAINING_WITH_FLOW if channels == FLOW else _TRAINING
+    return with_commands(_TRAINING_WITH_FLOW if channels == FLOW else _TRAINING)
 
 
 class Widgets:
@@ -76,8 +82,11 @@ class Widgets:
         self.max_frame_megapixels, self._update = max_frame_megapixels, gr.update
         first_video = None if video is None else str(video.absolute())
         gr.set_static_paths([CAT, *CLIP, HORSE, *filter(None, [first_video])])  # These are not copied.
-        self.visitor = gr.State(Visitor(), time_to_live=LIFETIME, delete_callback=Visitor.close_video)
-        self.revision = gr.State(0)  # A change of this number redraws the result.
+        self.revision = gr.Textbox(visible="hidden", container=False)  # A new value redraws the result.
+        # `unsaved.js` compares the fingerprints of the current objects and of those in the download.
+        self.work = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="work")
+        self.offered = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="offered")
+        self.timer = gr.Timer(1, active=False)  # It asks for the progress of a propagation.
         # `events.js` finds widgets by their IDs. It fills in `event`, and presses `mark` to send a click.
         self.event = gr.JSON(visible=False)
         self.mark = gr.Button(visible="hidden", elem_id="mark")
@@ -96,6 +105,7 @@ class Widgets:
     def choose_layout(self, video: dict | None) -> dict[Any, Any]:
         """Return the changes that show the widgets for a video, or those for an image."""
         changes = {widget: self._update(visible=video is None) for widget in self.for_images}
+        changes[self.name] = self._update(info=_NAME_INFO if video is None else _VIDEO_NAME_INFO)
         if video is not None:  # Its widgets appear when there is something to show.
             return changes | {self.title: _VIDEO_TITLE}
         return (
@@ -114,19 +124,19 @@ class Widgets:
             autoplay=True,
             buttons=[],
             visible=False,
-            height=170,
+            height=140,
             elem_id="player",
         )
+        self.count = gr.Slider(10, 2000, 200, step=10, label="Superpixels", info="Sets the brush size.")
         examples = gr.Column()  # They need the widgets that follow.
         self.second = gr.File(
             label="Depth map or next frame (optional)", height=110, elem_classes="upload", elem_id="second"
         )
         self.channels = gr.Radio(INPUTS, value=RGB, label="Input", info="Switch to compare with RGB alone.")
-        self.count = gr.Slider(10, 2000, 200, step=10, label="Superpixels")
         self.has_holes = gr.Checkbox(False, label=HOLES_LABEL)
         with examples:
             fields = [self.image, self.second, self.channels, self.video]
-            gr.Examples(list(EXAMPLES.values()), fields, example_labels=list(EXAMPLES))
+            gr.Examples(list(EXAMPLES.values()), fields, example_labels=list(EXAMPLES), elem_id="examples")
         with gr.Accordion("Model and settings", open=False):
             self.compactness = gr.Slider(0.2, 5, 1, step=0.1, label="Compactness, 1 as trained")
             self.n_iter = gr.Slider(0, 20, 0, step=1, label="Iterations, 0 as trained")
@@ -154,13 +164,13 @@ class Widgets:
     def _add_outputs(self, gr: Any) -> None:
         name = Marks().name
         self.current = gr.Dropdown([name], value=name, label="Object", filterable=False, elem_id="choose")
-        self.name = gr.Textbox(
-            name, label="Name", info='"cat 1" and "cat 2" share a category.', max_lines=1, elem_id="rename"
-        )
+        self.name = gr.Textbox(name, label="Name", info=_NAME_INFO, max_lines=1, elem_id="rename")
         self.kind = gr.Dropdown(list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False)
         self.keyframes = gr.Radio([], label="Annotated frames", visible=False, elem_id="keyframes")
         self.progress = gr.HTML(visible=False, elem_id="progress")
-        self.download = gr.DownloadButton("Download", variant="primary", size="md", interactive=False)
+        self.download = gr.DownloadButton(
+            "Download", variant="primary", size="md", interactive=False, elem_classes="download"
+        )
         self.text = gr.Textbox(label="Result", interactive=False)
         self.warning = gr.Textbox(label="Warning", interactive=False, visible=False, elem_classes="warning")
         self.command = gr.Textbox(

@@ -1,20 +1,21 @@
 """The event handlers of the demo page for an image."""
 
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 import lib
-from demo.clicks import Click, Marks, View, add_click
-from demo.commands import build_command
+from demo.clicks import Click, Marks, Screen, Stroke, View, add_click
+from demo.commands import build_command, locate_for_command
 from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
 from demo.layout import DEPTH, FLOW, RGB, Widgets
 from demo.notices import hide_uploads, reject_videos, reword_for_page
 from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
 from demo.settings import SecondFile, Settings
-from demo.visitor import Edit
-from lib import cli
+from demo.visitor import Edit, Visitor
 from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.errors import InputError
 
@@ -33,9 +34,8 @@ class Page:
     give no reason if that fails.
     """
 
-    def __init__(self, gr: Any, widgets: Widgets, args: Namespace, folder: Path, temporary: set[str]) -> None:
+    def __init__(self, gr: Any, widgets: Widgets, args: Namespace, folder: Path) -> None:
         self.gr, self.widgets, self.folder = gr, widgets, folder
-        self.temporary = temporary  # Gradio deletes these files after their lifetime.
         self.device = lib.resolve_device(args.device)
         self.segment = RecentSuperpixels(self.device, folder)
         self.find_objects = RecentObjects(self.segment)
@@ -45,15 +45,15 @@ class Page:
         self.weights = {RGB: base, DEPTH: base, FLOW: str(DEFAULT_COMPOSITE_WEIGHTS)}
         self.weights[FLOW if lib.reads_flow(loaded.model, loaded.scales) else DEPTH] = composite
 
-    def edit(self, values: Values, edit: Edit) -> Values:
+    def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
         """Apply an edit to the marks of a visitor, and update the widgets whose state has changed."""
-        widgets, visitor = self.widgets, values[self.widgets.visitor]
+        widgets = self.widgets
         before, upload = visitor.marks, values[widgets.video] or values[widgets.image]
         visitor.choose_download(values[widgets.kind])
         event = values[widgets.event]
         visitor.apply(edit, upload and upload["path"], event and event["order"])
         marks = visitor.marks
-        changes = {widgets.visitor: visitor, widgets.revision: values[widgets.revision] + 1}
+        changes = self._redraw() | {widgets.work: marks.fingerprint}
         if marks.mode != before.mode or marks.mode != values[widgets.mode]:
             changes[widgets.mode] = marks.mode
         if marks.name != before.name or marks.name != values[widgets.name]:
@@ -66,25 +66,19 @@ class Page:
             changes[widgets.kind] = self.gr.update(choices=kinds, value=visitor.download_kind)
         return changes
 
-    def mark(self, values: Values) -> Values:
-        """Add a click on the uploaded image or on the visualization."""
-        widgets, click = self.widgets, values[self.widgets.event]
-        upload, picture, settings = (
-            values[widgets.image],
-            values[widgets.picture],
-            values[widgets.visitor].shown,
-        )
-        x, y, is_negative, is_on_result = (click[key] for key in ("x", "y", "is_negative", "is_on_result"))
-        is_segmented = upload is not None and settings is not None and settings.image == upload["path"]
-        if not is_segmented or (is_on_result and picture is None):
-            return self.edit(values, lambda marks: marks)
-        if is_on_result:  # The visualization on the screen may be older than the last zoom.
-            view, _ = locate_picture(picture)
-            x, y = view.from_shown(x, y)
-        else:
-            view = View(0, 0, *lib.read_image_shape(Path(upload["path"])))
+    def mark(self, visitor: Visitor, values: Values) -> Values:
+        """Add a click or a stroke on the visualization, or a click on the uploaded image."""
+        event, screen = values[self.widgets.event], self._find_screen(visitor, values)
+        if screen is None:
+            return self.edit(visitor, values, lambda marks: marks)
+        view, settings, level, frame = screen
+        points = [(event["x"], event["y"]), *event.get("path", ())]
+        if event["is_on_result"]:
+            points = [view.from_shown(*point) for point in points]
+        stroke = Stroke(tuple(points), level) if len(points) > 1 else None
+        options = {"is_negative": event["is_negative"], "frame": frame, "stroke": stroke}
         return self.edit(
-            values, lambda marks: add_click(marks, x, y, view, settings, is_negative=is_negative)
+            visitor, values, lambda marks: add_click(marks, *points[0], view, settings, **options)
         )
 
     def choose_input(self, second: dict | None) -> str:
@@ -93,32 +87,64 @@ class Page:
             return RGB
         return FLOW if looks_like_a_frame(second["path"]) else DEPTH
 
-    def update(self, values: Values) -> Iterator[Values]:
-        """Show the result for the current marks and settings, or the reason why there is none."""
-        widgets, visitor, upload = self.widgets, values[self.widgets.visitor], values[self.widgets.image]
-        marks, shown = visitor.marks.of(upload and upload["path"]), visitor.shown
-        try:
-            settings = self._read_settings(values, marks)
-            is_same_count = shown is not None and shown.n_spixels == settings.n_spixels
-            output = self._read_output(values, marks, settings, keeps_level=is_same_count)
+    def announce(self, visitor: Visitor, values: Values) -> Values:
+        """Say that the result for new files or settings will take a while, and request it."""
+        upload, shown = values[self.widgets.image], visitor.shown
+        with suppress(InputError):  # `update` reports it.
+            settings = self._read_settings(values, visitor.marks.of(upload and upload["path"]))
             if settings != shown:  # The old visualization of the same image stays, so that it takes clicks.
                 is_same_image = shown is not None and shown.image == settings.image
-                yield self._show_message("Segmenting", keeps_picture=is_same_image)
+                return self._show_message("Segmenting", keeps_picture=is_same_image) | self._redraw()
+        return self._redraw()
+
+    def update(self, visitor: Visitor, values: Values) -> Values:
+        """Show the result for the current marks and settings, or the reason why there is none."""
+        widgets, upload = self.widgets, values[self.widgets.image]
+        marks, shown, changes = visitor.marks.of(upload and upload["path"]), visitor.shown, {}
+        self._keep_uploads(visitor, values, marks.file)
+        try:
+            settings = self._read_settings(values, marks)
+            is_same_count = shown is not None and not shown.is_frame and shown.n_spixels == settings.n_spixels
+            output = self._read_output(values, marks, settings, keeps_level=is_same_count)
             regions, warnings = self.segment(settings)
             if not is_same_count:
-                yield {widgets.level: self.gr.update(maximum=settings.n_spixels, value=settings.n_spixels)}
+                changes[widgets.level] = self.gr.update(maximum=settings.n_spixels, value=settings.n_spixels)
             visitor.shown = settings
             visitor.typed_paths |= self._typed_paths(values, settings.image, settings.weights)
-            yield self._show(values, settings, marks, output, regions) | self._show_warnings(warnings)
+            changes |= self._show(visitor, values, settings, marks, output, regions)
+            return changes | self._show_warnings(warnings)
         except EXPECTED_ERRORS as error:
-            yield self._show_message(self._explain(error), keeps_picture=False)
+            return changes | self._show_message(self._explain(error), keeps_picture=False)
+
+    def _redraw(self) -> Values:
+        return {self.widgets.revision: uuid4().hex}
+
+    def _keep_uploads(self, visitor: Visitor, values: Values, opened: str | None) -> None:
+        """Keep all uploads until another file is opened, because objects may need those that are replaced."""
+        uploads = {values[widget]["path"] for widget in self.widgets.uploads if values[widget]}
+        visitor.uploads = uploads | visitor.uploads if opened in visitor.uploads else uploads
+
+    def _find_screen(self, visitor: Visitor, values: Values) -> Screen | None:
+        """Return what was under the pointer, which may be older than the last zoom, frame and settings."""
+        picture, shown = values[self.widgets.picture], visitor.shown
+        if values[self.widgets.event]["is_on_result"]:
+            screen = visitor.screens.get(picture["path"]) if picture else None
+            return screen if screen and self._is_open(visitor, values, screen.settings.image) else None
+        if shown is None or not self._is_open(visitor, values, shown.image):
+            return None
+        return Screen(View(0, 0, *lib.read_image_shape(Path(shown.image))), shown, shown.n_spixels)
+
+    def _is_open(self, visitor: Visitor, values: Values, image: str) -> bool:
+        """Return False for an image that another file has replaced."""
+        upload = values[self.widgets.image]
+        return upload is not None and upload["path"] == image
 
     def _explain(self, error: Exception) -> str:
         return reword_for_page(hide_uploads(str(error), self.folder)) or "The server ran out of memory."
 
-    def _show_download(self, file: Path) -> Values:
+    def _show_download(self, file: Path, fingerprint: str) -> Values:
         button = self.gr.update(label=f"Download {file.name}", value=file, interactive=True)
-        return {self.widgets.download: button}
+        return {self.widgets.download: button, self.widgets.offered: fingerprint}
 
     def _show_message(self, text: str, *, keeps_picture: bool) -> Values:
         """Return a message instead of a result, with the download disabled."""
@@ -132,24 +158,28 @@ class Page:
         text = "\n\n".join(map(reword_for_page, warnings))
         return {self.widgets.warning: self.gr.update(value=text, visible=bool(warnings))}
 
-    def _show(self, values: Values, settings: Settings, marks: Marks, output: Output, regions: Any) -> Values:
+    def _show(
+        self, visitor: Visitor, values: Values, settings: Settings, marks: Marks, output: Output, regions: Any
+    ) -> Values:
         """Return the visualization, the download and the texts for the superpixels of an image."""
-        widgets, typed = self.widgets, values[self.widgets.visitor].typed_paths
+        widgets, typed = self.widgets, visitor.typed_paths
         objects = None
         if output.kind not in SUPERPIXELS:
             objects = self.find_objects(marks, regions.labels.shape)
-        elif output.level < settings.n_spixels:
+        if output.level < settings.n_spixels:
             regions = regions.at(output.level)
         picture, file = present(
-            regions, objects, marks, output, Path(typed[settings.image]).name, self.folder
+            regions, objects, marks, output, Path(typed[settings.image]).name, visitor.folder_in(self.folder)
         )
-        self.temporary.update((str(picture), str(file)))
+        view = marks.zoom or View(0, 0, *regions.labels.shape)
+        visitor.add_screen(picture, Screen(view, settings, output.level))
+        visitor.download = file
         notes = [f"{regions.n_measured} superpixels"]
         if settings.second:
             notes.append(values[widgets.channels])
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
-        return self._show_download(file) | {
+        return self._show_download(file, "" if objects is None else marks.fingerprint) | {
             widgets.picture: picture,
             widgets.text: ", ".join([*notes, *marks.names]),
             widgets.command: build_command(settings, marks, output, file.name, typed),
@@ -194,12 +224,12 @@ class Page:
         return Output(kind, level, overlay, color, width, Path(settings.weights).name)
 
     def _typed_paths(self, values: Values, opened: str, weights: str) -> dict[str, str]:
-        """Return the path of each input for a command in the repository, where the user has the uploads."""
-        typed = {weights: path_in_repository(weights)}
+        """Return the path of each input for a command in the folder where the user has the uploads."""
+        typed = {weights: locate_for_command(weights)}
         for upload in filter(None, (values[widget] for widget in self.widgets.uploads)):
             path = Path(upload["path"])
             if not path.is_relative_to(self.folder):
-                typed[upload["path"]] = path_in_repository(upload["path"])
+                typed[upload["path"]] = locate_for_command(upload["path"])
                 continue
             # Gradio stores an upload without characters such as "!", which its annotations need.
             name = Path(upload.get("orig_name") or "").name.replace("\0", "") or path.name
@@ -223,14 +253,14 @@ def present(
         shown = resize_view(output.style.draw(scaled), view)
     else:
         file = write_objects(regions, objects, marks.names, image_name, output.kind, folder=folder)
-        shown = draw_objects(scaled.image_rgb, objects, marks, view)
+        shown = draw_objects(scaled.image_rgb, objects, marks, view, regions.labels)
     return save_picture(shown, marks.clicks, view, file.parent), file
 
 
 def save_picture(
     shown: "Image.Image", clicks: Sequence[Click], view: View, folder: Path, frame: int | None = None
 ) -> Path:
-    """Write a visualization with its clicks. Its name tells a later click what was on the screen."""
+    """Write a visualization with its clicks. It is named after its view and its frame."""
     from demo.drawing import draw_clicks
 
     draw_clicks(shown, clicks, view)
@@ -238,12 +268,6 @@ def save_picture(
     picture = folder / f"{'_'.join(map(str, numbers))}.jpg"
     shown.save(picture, quality=95, subsampling=0)
     return picture
-
-
-def locate_picture(picture: dict) -> tuple[View, int | None]:
-    """Return the view of a file of `save_picture`, and its frame if it shows a video."""
-    top, left, height, width, *frame = map(int, Path(picture["path"]).stem.split("_"))
-    return View(top, left, height, width), frame[0] if frame else None
 
 
 def read_field(field: Any, values: Values, highest: float | None = None) -> Any:
@@ -256,10 +280,3 @@ def read_field(field: Any, values: Values, highest: float | None = None) -> Any:
         given = "nothing" if value is None else f"{value:g}"
         raise InputError(f"{field.label}: expected {field.minimum:g} to {highest:g}, got {given}")
     return round(value) if field.step >= 1 else value
-
-
-def path_in_repository(path: str) -> str:
-    """Return a path relative to the root of the repository if it lies there, and otherwise unchanged."""
-    return (
-        Path(path).relative_to(cli.REPO_ROOT).as_posix() if Path(path).is_relative_to(cli.REPO_ROOT) else path
-    )

@@ -1,115 +1,132 @@
 """The event handlers that the demo page needs for a video, in addition to those for an image."""
 
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
-from demo.annotated_video import AnnotatedVideo, CancelledError, Report
-from demo.clicks import Marks, View, add_click
+from demo.annotated_video import AnnotatedVideo, CancelledError
+from demo.clicks import Marks, Screen, View
 from demo.commands import build_video_command
 from demo.layout import FLOW
-from demo.page import EXPECTED_ERRORS, Page, Values, locate_picture, read_field, save_picture
-from demo.visitor import Edit
+from demo.page import EXPECTED_ERRORS, Page, Values, read_field, save_picture
+from demo.settings import Settings
+from demo.visitor import Edit, Visitor
 from lib.runtime.errors import count_text
+
+_WAITING = "Waiting to start <progress></progress>"
 
 
 class VideoPage(Page):
     """The handlers of the whole page. Without a video, they are those of `Page`."""
 
-    def edit(self, values: Values, edit: Edit) -> Values:
+    def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
         """Apply an edit. If it undoes a click in a video, go to the frame of that click."""
-        visitor = values[self.widgets.visitor]
-        before = visitor.marks.clicks
-        changes = super().edit(values, edit)
-        if values[self.widgets.video] and before and visitor.marks.clicks == before[:-1]:
+        before, file = visitor.marks.clicks, visitor.marks.file
+        changes = super().edit(visitor, values, edit)
+        is_undone = before and (visitor.marks.clicks, visitor.marks.file) == (before[:-1], file)
+        if values[self.widgets.video] and is_undone:
             changes[self.widgets.frame] = before[-1].frame
         return changes
 
-    def mark(self, values: Values) -> Values:
-        """Add a click in the frame that was on the screen, which may be older than the slider."""
-        widgets, visitor = self.widgets, values[self.widgets.visitor]
-        if not values[widgets.video]:
-            return super().mark(values)
-        video, shown, click = self._find_video(values), visitor.shown, values[widgets.event]
-        if video is None or shown is None or values[widgets.picture] is None:
-            return self.edit(values, lambda marks: marks)
-        view, frame = locate_picture(values[widgets.picture])
-        if frame is None or frame >= len(video.frames):  # The browser still showed the previous file.
-            return self.edit(values, lambda marks: marks)
-        x, y = view.from_shown(click["x"], click["y"])
-        image = str(video.frames[frame])
-
-        def add(marks: Marks) -> Marks:
-            settings = shown._replace(image=image, focus=marks.in_frame(frame).focus)
-            return add_click(marks, x, y, view, settings, is_negative=click["is_negative"], frame=frame)
-
-        return self.edit(values, add)
-
-    def start_propagation(self, values: Values) -> Values:
+    def start_propagation(self, visitor: Visitor, values: Values) -> Values:
         """Replace the button that starts a propagation with the one that cancels it."""
-        if video := self._find_video(values):
-            video.is_cancelled, video.failure = False, None
+        if video := self._find_video(visitor, values):
+            video.is_cancelled, video.failure, video.progress = False, None, None
         return self._show_running(True)
 
-    def propagate(self, values: Values, report: Report) -> None:
-        """Propagate the keyframes of a visitor."""
-        video = self._find_video(values)
+    def propagate(self, visitor: Visitor, values: Values) -> None:
+        """Propagate the keyframes of a visitor. This goes on if the connection drops."""
+        video = self._find_video(visitor, values)
         if video is None:
             return
-        marks = values[self.widgets.visitor].marks.of(video.upload)
+
+        def report(stage: str, n_finished: int, n_frames: int) -> None:
+            video.progress = stage, n_finished, n_frames
+
+        marks, weights = visitor.marks.of(video.upload), self._read_weights(values, FLOW)
         try:
-            video.propagate(marks, self._read_weights(values, FLOW), self.device, report)
+            if not video.is_propagated(marks, weights):
+                video.propagate(marks, weights, self.device, report)
         except CancelledError:
             video.failure = "The propagation was cancelled."
         except (*EXPECTED_ERRORS, OSError) as error:
             video.failure = self._explain(error)
 
-    def cancel_propagation(self, values: Values) -> None:
+    def show_progress(self, visitor: Visitor, values: Values) -> str:
+        """Return the progress of a propagation as HTML."""
+        video = self._find_video(visitor, values)
+        if video is None or video.progress is None:
+            return _WAITING
+        stage, n_finished, n_frames = video.progress
+        return f'{stage}: {n_finished}/{n_frames} <progress value="{n_finished}" max="{n_frames}"></progress>'
+
+    def cancel_propagation(self, visitor: Visitor, values: Values) -> None:
         """Stop the propagation of a visitor at the next frame."""
-        if video := self._find_video(values):
+        if video := self._find_video(visitor, values):
             video.is_cancelled = True
 
-    def finish_propagation(self, values: Values) -> Values:
+    def finish_propagation(self, visitor: Visitor, values: Values) -> Values:
         """Show the result of a propagation."""
-        return self.edit(values, lambda marks: marks) | self._show_running(False)
+        return self._redraw() | self._show_running(False)
 
-    def update(self, values: Values) -> Iterator[Values]:
+    def announce(self, visitor: Visitor, values: Values) -> Values:
+        """Say that a new video will take a while to open, and request the result."""
+        if not values[self.widgets.video]:
+            return super().announce(visitor, values)
+        if self._find_video(visitor, values):
+            return self._redraw()
+        return self._show_message("Opening the video", keeps_picture=False) | self._redraw()
+
+    def update(self, visitor: Visitor, values: Values) -> Values:
         """Show the current frame with its objects, or the reason why the video cannot be used."""
-        widgets, visitor, upload = self.widgets, values[self.widgets.visitor], values[self.widgets.video]
-        video = self._find_video(values)
-        if video is None:
+        widgets, upload, changes = self.widgets, values[self.widgets.video], {}
+        video = self._find_video(visitor, values)
+        if video is None and visitor.video:
             visitor.close_video()
+            changes = self._show_no_video()
         if not upload:
-            yield from super().update(values)
-            return
+            return changes | super().update(visitor, values)
+        self._keep_uploads(visitor, values, upload["path"])
         try:
             if video is None:
-                visitor.shown = None
-                message = self._show_message("Opening the video", keeps_picture=False)
-                yield message | self._show_no_video()
                 video = AnnotatedVideo(
                     upload["path"], self.folder, widgets.max_frame_megapixels, self.segment
                 )
                 visitor.video, values[widgets.frame] = video, 0
-                yield {
-                    widgets.timeline: self.gr.update(visible=True),
-                    widgets.frame: self.gr.update(maximum=len(video.frames) - 1, value=0),
-                }
-            yield self._show_frame(values, video)
-        except EXPECTED_ERRORS as error:
-            yield self._show_message(self._explain(error), keeps_picture=False)
+                changes[widgets.timeline] = self.gr.update(visible=True)
+                changes[widgets.frame] = self.gr.update(maximum=len(video.frames) - 1, value=0)
+            return changes | self._show_frame(visitor, values, video)
+        except (*EXPECTED_ERRORS, OSError) as error:
+            visitor.lacks_superpixels = False  # No frame is shown.
+            return changes | self._show_message(self._explain(error), keeps_picture=False)
 
-    def _find_video(self, values: Values) -> AnnotatedVideo | None:
+    def segment_frame(self, visitor: Visitor, values: Values) -> Values:
+        """Segment the frame on the screen, and draw it again. Browsing thus does not wait for superpixels."""
+        if not visitor.lacks_superpixels or visitor.shown is None:
+            return self.gr.skip()
+        try:
+            self.segment(visitor.shown)
+        except (*EXPECTED_ERRORS, OSError) as error:  # Closing the video also deletes the frame.
+            return self._show_warnings([self._explain(error)]) if visitor.video else self.gr.skip()
+        return self._redraw() if visitor.lacks_superpixels else self.gr.skip()
+
+    def _find_video(self, visitor: Visitor, values: Values) -> AnnotatedVideo | None:
         """Return the video of a visitor, if it is open and has not been replaced."""
-        video, upload = values[self.widgets.visitor].video, values[self.widgets.video]
+        video, upload = visitor.video, values[self.widgets.video]
         return video if video and upload and video.upload == upload["path"] else None
+
+    def _is_open(self, visitor: Visitor, values: Values, image: str) -> bool:
+        if not values[self.widgets.video]:
+            return super()._is_open(visitor, values, image)
+        video = self._find_video(visitor, values)
+        return video is not None and Path(image) in video.frames
 
     def _show_running(self, is_running: bool) -> Values:
         widgets = self.widgets
         return {
             widgets.propagate: self.gr.update(visible=not is_running),
             widgets.cancel: self.gr.update(visible=is_running),
-            widgets.progress: self.gr.update(visible=is_running),
+            widgets.progress: self.gr.update(value=_WAITING, visible=is_running),
+            widgets.timer: self.gr.update(active=is_running),
         }
 
     def _show_no_video(self) -> Values:
@@ -120,22 +137,22 @@ class VideoPage(Page):
             widgets.player: hidden,
         }
 
-    def _show_frame(self, values: Values, video: AnnotatedVideo) -> Values:
+    def _show_frame(self, visitor: Visitor, values: Values, video: AnnotatedVideo) -> Values:
         """Return the visualization of the chosen frame, and the state of the propagation."""
-        widgets, visitor = self.widgets, values[self.widgets.visitor]
-        marks, frame = (
-            visitor.marks.of(video.upload),
-            read_field(widgets.frame, values, len(video.frames) - 1),
-        )
-        settings = self._read_model_settings(values, str(video.frames[frame]), FLOW)._replace(is_frame=True)
-        visitor.shown = settings
+        widgets, marks = self.widgets, visitor.marks.of(video.upload)
+        frame = read_field(widgets.frame, values, len(video.frames) - 1)
+        settings = self._read_model_settings(values, str(video.frames[frame]), FLOW)
+        visitor.shown = settings = settings._replace(is_frame=True, focus=marks.in_frame(frame).focus)
         visitor.typed_paths |= self._typed_paths(values, video.upload, settings.weights)
-        keyframes, result = list(video.keyframes(marks)), video.find_result(marks)
-        if result is not None and video.is_propagated(marks):
+        keyframes, result = video.annotated_frames(marks), video.find_result(marks)
+        if result is not None and video.is_propagated(marks, settings.weights):
             text = f"{count_text(len(video.frames), 'mask')} of {', '.join(marks.names)}."
-            changes = self._show_download(result.archive)
+            changes = self._show_download(video.archive(result, marks.names), marks.fingerprint)
             command = build_video_command(video.upload, result, visitor.typed_paths)
             changes |= {widgets.text: text, widgets.command: command}
+        elif result is not None and result.weights != settings.weights:
+            text = "The masks are outdated, because the checkpoint has changed. Press Propagate."
+            changes = self._show_message(text, keeps_picture=True)
         else:
             text = f"{', '.join(marks.names)}. Press Propagate." if marks.names else "Click an object."
             changes = self._show_message(text, keeps_picture=True)
@@ -148,18 +165,23 @@ class VideoPage(Page):
             video.played = overlay
         chosen = frame if frame in keyframes else None
         return changes | {
-            widgets.picture: self._draw_frame(video, marks, frame),
+            widgets.picture: self._draw_frame(visitor, video, marks, frame, settings),
             widgets.keyframes: self.gr.update(choices=keyframes, value=chosen, visible=bool(keyframes)),
         }
 
-    def _draw_frame(self, video: AnnotatedVideo, marks: Marks, frame: int) -> Path:
+    def _draw_frame(
+        self, visitor: Visitor, video: AnnotatedVideo, marks: Marks, frame: int, settings: Settings
+    ) -> Path:
         from demo.drawing import draw_objects
         from lib.files.images import read_image
 
         view = marks.zoom or View(0, 0, *video.shape)
         objects = video.labels(marks, frame).astype("int32") - 1
-        shown = draw_objects(read_image(video.frames[frame]), objects, marks, view)
-        folder = Path(tempfile.mkdtemp(dir=self.folder))
+        regions = self.segment.find(settings)
+        visitor.lacks_superpixels = regions is None
+        spixels = None if regions is None else regions.labels
+        shown = draw_objects(read_image(video.frames[frame]), objects, marks, view, spixels)
+        folder = Path(tempfile.mkdtemp(dir=visitor.folder_in(self.folder)))
         picture = save_picture(shown, marks.in_frame(frame).clicks, view, folder, frame)
-        self.temporary.add(str(picture))
+        visitor.add_screen(picture, Screen(view, settings, settings.n_spixels, frame))
         return picture

@@ -1,16 +1,28 @@
-"""The state of one visitor of the demo page."""
+"""The state of each visitor of the demo page, and how long the server keeps it."""
 
+import shutil
+import tempfile
+import threading
+import time
+import weakref
 from bisect import bisect
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from demo.annotated_video import AnnotatedVideo
-from demo.clicks import FOCUS, Marks
+from demo.clicks import FOCUS, Marks, Screen
 from demo.downloads import CUTOUT, OVERLAY, SUPERPIXELS
 from demo.settings import Settings
 
 Edit = Callable[[Marks], Marks]
 
+# An open page reports every minute. A silent page has lost its connection, is asleep, or has crashed.
+SILENT_AFTER = 600  # seconds
+MAX_SILENCE = 7 * 24 * 3600  # seconds until the work of a silent page is deleted.
+MAX_SILENT_PAGES = 20
+
+_N_SCREENS = 20  # The browser may still show any of this many last visualizations.
 _N_REORDERED = 100  # A late event can move ahead of at most this many others.
 
 
@@ -37,6 +49,18 @@ class Visitor:
         The path of each input in a command. An object may need an upload that has since been replaced.
     video : AnnotatedVideo or None
         The open video.
+    screens : dict
+        What the last visualizations show, by their paths.
+    lacks_superpixels : bool
+        True if the last frame was drawn before it was segmented.
+    uploads : set of str
+        The open file, and all uploads that were used with it.
+    download : Path or None
+        The file that the page offers for an image.
+    answers : dict
+        The answers to the last requests; see `demo.connection`.
+    last_seen : float
+        The time of the last request.
     """
 
     def __init__(self) -> None:
@@ -44,6 +68,13 @@ class Visitor:
         self.shown: Settings | None = None
         self.typed_paths: dict[str, str] = {}
         self.video: AnnotatedVideo | None = None
+        self.screens: dict[str, Screen] = {}
+        self.lacks_superpixels = False
+        self.uploads: set[str] = set()
+        self.download: Path | None = None
+        self.answers: dict[str, Any] = {}
+        self.last_seen = time.monotonic()
+        self._folder: Path | None = None
         self._object_kind, self._superpixel_kind = CUTOUT, OVERLAY
         self._events: list[_Event] = []
 
@@ -53,9 +84,28 @@ class Visitor:
         shows_objects = bool(self.marks.names) and self.marks.clicks[-1].kind != FOCUS
         return self._object_kind if shows_objects else self._superpixel_kind
 
+    @property
+    def needed_files(self) -> set[str]:
+        """The uploads and results that must not be deleted, however old they are."""
+        video = self.video
+        files = *self.uploads, *self.screens, self.download, *(video.served_files if video else ())
+        return {str(file) for file in files if file}
+
+    def folder_in(self, parent: Path) -> Path:
+        """Return a folder for visualizations and downloads, which is deleted with this object."""
+        if self._folder is None:
+            self._folder = Path(tempfile.mkdtemp(dir=parent))
+            weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
+        return self._folder
+
+    def add_screen(self, picture: Path, screen: Screen) -> None:
+        """Remember what a visualization shows."""
+        self.screens = dict([*self.screens.items(), (str(picture), screen)][-_N_SCREENS:])
+
     def close_video(self) -> None:
         """Stop the propagation, if one is running, and free the graph and the files of the video."""
         video, self.video = self.video, None
+        self.lacks_superpixels = False
         if video is not None:
             video.is_cancelled = True
 
@@ -77,3 +127,48 @@ class Visitor:
             events.append(event._replace(before=marks))
             marks = event.edit(marks.of(event.file))
         self.marks, self._events = marks, events[-_N_REORDERED:]
+
+
+class Visitors:
+    """The visitors of all pages, by their Gradio sessions.
+
+    `gradio.State` cannot hold them, because Gradio takes a dropped connection for a closed page.
+    """
+
+    def __init__(self) -> None:
+        self._by_session: dict[str, Visitor] = {}
+        self._lock = threading.RLock()
+
+    def __contains__(self, session: str) -> bool:
+        return session in self._by_session
+
+    def __iter__(self) -> Iterator[Visitor]:
+        with self._lock:
+            return iter(list(self._by_session.values()))
+
+    def visit(self, session: str) -> Visitor:
+        """Return the visitor of a page that has just sent a request."""
+        with self._lock:
+            visitor = self._by_session.setdefault(session, Visitor())
+            visitor.last_seen = time.monotonic()
+        return visitor
+
+    def remove(self, session: str) -> None:
+        """Delete the work of a page."""
+        with self._lock:
+            visitor = self._by_session.pop(session, None)
+        if visitor:
+            visitor.close_video()
+
+    def expire(self, now: float) -> None:
+        """Free the graphs of silent pages, and remove pages beyond the limits, empty ones first."""
+        with self._lock:
+            silent = {
+                key: each for key, each in self._by_session.items() if now - each.last_seen > SILENT_AFTER
+            }
+            ranked = sorted(silent, key=lambda key: (bool(silent[key].marks.names), silent[key].last_seen))
+            for session, visitor in silent.items():
+                if session not in ranked[-MAX_SILENT_PAGES:] or now - visitor.last_seen > MAX_SILENCE:
+                    self.remove(session)
+                elif video := visitor.video:
+                    video.free_memory()

@@ -9,12 +9,14 @@ import subprocess
 import sys
 import time
 import zipfile
+from contextlib import contextmanager, nullcontext
 
 import numpy as np
 import pytest
 from PIL import Image
+from relay import Relay
 
-from demo.commands import NO_COMMAND
+from demo.commands import NO_COMMAND, NO_COMMAND_FOR_STROKES
 from demo.notices import HOLES_LABEL
 from helpers import make_quadrants, write_geotiff, write_video
 from lib import FolderDataset, cli
@@ -32,9 +34,9 @@ ADDRESS = f"http://127.0.0.1:{PORT}/"
 BROWSERS = "chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"  # The first is fastest.
 CHROMIUM = next(filter(None, map(shutil.which, BROWSERS)), None)
 # A module that Python imports at its start: it refuses, and notes, whatever is not for this machine.
-# After SIGUSR1, a thread acts like a request that never ends.
+# After SIGUSR1, a thread acts like a request that never ends. After SIGUSR2, all files count as expired.
 GUARD = """
-import os, signal, sys, threading
+import gc, os, signal, sys, threading
 
 def compute_and_write():
     import torch
@@ -42,6 +44,13 @@ def compute_and_write():
     while True:
         torch.ones(200, 200).matmul(torch.ones(200, 200))
         os.makedirs(os.path.join(os.environ["GRADIO_TEMP_DIR"], "busy"), exist_ok=True)
+
+def delete_expired_files(*_):
+    from gradio import Blocks, route_utils
+
+    for app in [each for each in gc.get_objects() if type(each) is Blocks]:
+        route_utils.delete_files_created_by_app(app, age=0)
+    os.mkdir(os.path.join(os.environ["GRADIO_TEMP_DIR"], "cleaned"))
 
 def refuse(event, arguments):
     if event in ("socket.connect", "socket.sendto"):
@@ -56,6 +65,7 @@ def refuse(event, arguments):
         raise OSError(f"{host} is elsewhere")
 
 sys.addaudithook(refuse)
+signal.signal(signal.SIGUSR2, delete_expired_files)
 signal.signal(signal.SIGUSR1, lambda *_: threading.Thread(target=compute_and_write, daemon=True).start())
 """
 # Keep the browser from downloading updates, and from reaching any other host.
@@ -85,6 +95,7 @@ def server_folder(tmp_path_factory):
     )
     try:
         assert process.stdout.readline() == f"page at {ADDRESS}, Ctrl-C stops it\n"
+        (folder / "pid").write_text(str(process.pid))
         yield folder
         process.send_signal(signal.SIGUSR1)
         wait_until(lambda: list(folder.glob("*/busy")))
@@ -117,9 +128,7 @@ def ask():
     client = gradio_client.Client(ADDRESS, verbose=False)
 
     def request(*files, **settings):
-        job = submit(client, *files, **settings)
-        job.result()
-        picture, text, _, download, command, *_ = job.outputs()[-1]
+        picture, text, _, download, command, *_ = submit(client, *files, **settings).result()
         return picture, text, download["value"], command
 
     return request
@@ -127,7 +136,6 @@ def ask():
 
 def run_command(command, folder):
     """Run a command of the page in a folder that has the uploads."""
-    command = re.sub(r"(?<=^python )|(?=trained_models/)", f"{cli.REPO_ROOT}/", command)
     subprocess.run(command.replace("python", sys.executable, 1), shell=True, cwd=folder, check=True)
 
 
@@ -180,6 +188,18 @@ def test_errors_clear_the_result(ask, tmp_path):
     assert ask(image)[1] == "30 superpixels"
 
 
+def test_the_files_of_an_open_page_outlast_their_lifetime(server_folder, tmp_path):
+    client, downloads = gradio_client.Client(ADDRESS, verbose=False, download_files=False), []
+    for name in ("replaced", "open"):
+        Image.fromarray(make_quadrants()[0]).save(tmp_path / f"{name}.png")
+        downloads.append(submit(client, tmp_path / f"{name}.png").result()[3]["value"]["path"])
+    os.kill(int((server_folder / "pid").read_text()), signal.SIGUSR2)
+    wait_until(lambda: list(server_folder.glob("*/cleaned")))
+    assert list(map(os.path.exists, downloads)) == [False, True]
+    assert not list(server_folder.glob("*/*/replaced.png"))
+    assert list(server_folder.glob("*/*/open.png"))
+
+
 def test_the_advice_on_training_follows_the_input():
     client = gradio_client.Client(ADDRESS, verbose=False)
     assert "--data_root videos --flow" in client.predict("RGB + flow", api_name="/describe_training")
@@ -210,15 +230,24 @@ def page(context):
 class Browser:
     """The demo page in a browser window."""
 
-    def __init__(self, page, width, height):
+    def __init__(self, page, width, height, address=ADDRESS):
         from playwright.sync_api import expect
 
         self.page, self.expect = page, expect
         self.picture, self.command = page.locator(".result img"), page.locator(".command textarea")
         self.button = page.get_by_role("button", name="Download")
         page.set_viewport_size({"width": width, "height": height})
-        page.goto(ADDRESS)
+        self.questions, self.agrees = [], True
+        page.on("dialog", self._answer)
+        page.goto(address)
         self.wait_for("200 superpixels")
+
+    def _answer(self, dialog):
+        self.questions.append(dialog.type)
+        if self.agrees:
+            dialog.accept()
+        else:
+            dialog.dismiss()
 
     def wait_for(self, result):
         self.expect(self.page.get_by_label("Result")).to_have_value(result)
@@ -239,6 +268,18 @@ class Browser:
         self.picture.scroll_into_view_if_needed()
         box = self.picture.bounding_box()
         self.page.mouse.click(box["x"] + x * box["width"], box["y"] + y * box["height"], button=button)
+
+    def drag(self, start, *path, button="left"):
+        """Drag through points that are given as in `click`."""
+        box, mouse = self.picture.bounding_box(), self.page.mouse
+        start, *path = (
+            (box["x"] + x * box["width"], box["y"] + y * box["height"]) for x, y in (start, *path)
+        )
+        mouse.move(*start)
+        mouse.down(button=button)
+        for point in path:
+            mouse.move(*point)
+        mouse.up(button=button)
 
     def upload_video(self, frames, file):
         write_video(pytest.importorskip("av"), file, frames, shape=frames.shape[1:3])
@@ -355,7 +396,7 @@ def test_negative_clicks_and_keys(page):
 
     def wait_for_clicks(*kinds):
         clicks = "".join(f"--click '{kind}:[^']*' " for kind in kinds)
-        browser.wait_for_command(f"pth {clicks}--format")
+        browser.wait_for_command(f"small {clicks}--format")
 
     browser.click(0.4, 0.4)
     browser.click(0.1, 0.1, "right")
@@ -382,14 +423,15 @@ def test_events_within_one_frame_keep_their_order(page):
         const {x, y} = image.getBoundingClientRect();
         for (const offset of [200, 300]) {
             const at = {clientX: x + offset, clientY: y + offset, bubbles: true};
-            for (const type of ["pointerdown", "click"]) image.dispatchEvent(new MouseEvent(type, at));
-            for (const type of ["pointerdown", "contextmenu", "click"])
+            for (const type of ["pointerdown", "pointerup", "click"])
+                image.dispatchEvent(new MouseEvent(type, at));
+            for (const type of ["pointerdown", "contextmenu", "pointerup", "click"])
                 image.dispatchEvent(new MouseEvent(type, {...at, clientX: x + 20, ctrlKey: true}));
             image.dispatchEvent(new KeyboardEvent("keydown", {key: "\\u0442", code: "KeyN", bubbles: true}));
         }
     }""")
     clicks = (f"--click '{kind}:[0-9,]+:object {n}' " for n in (1, 2) for kind in ("positive", "negative"))
-    browser.wait_for_command(f"pth {''.join(clicks)}--format")
+    browser.wait_for_command(f"small {''.join(clicks)}--format")
 
 
 def test_finished_objects_stay_when_the_settings_change(page, tmp_path):
@@ -558,6 +600,10 @@ def test_two_objects_are_propagated_and_corrected(page, tmp_path):
     browser.wait_for_frame(4)
     browser.expect(keyframes).to_have_text(["0", "2"])
     np.testing.assert_array_equal(browser.download_masks(tmp_path / "undone"), before)
+    page.get_by_role("button", name="Model and settings").click()
+    page.locator("#weights input[type=file]").set_input_files(shipped_weights("small_composite"))
+    browser.wait_for(re.compile("outdated.*Press Propagate"))
+    browser.expect(browser.button).to_be_disabled()
 
 
 def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
@@ -595,3 +641,101 @@ def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
     page.locator("#video input[type=file]").set_input_files(tmp_path / "damaged.mp4")
     first.expect(page.get_by_label("Result")).to_have_value(re.compile(r"^damaged.mp4 is [^\n]*$"))
     wait_for_open_videos(0)
+
+
+def test_a_dropped_connection_changes_nothing(context, tmp_path):
+    """It drops before a stroke, and before the answers to an Undo and to a propagation arrive."""
+    frames, truth = make_two_disks(4)
+
+    def annotate(browser, folder, interruption):
+        browser.upload_video(frames, tmp_path / "my $HOME; clip.mp4")
+        browser.wait_for("Click an object.")
+        browser.click(30 / 160, 30 / 96)
+        browser.press("Propagate")
+        browser.wait_for("4 masks of object 1.")
+        browser.page.get_by_label("number input for Frame").fill("2")
+        browser.wait_for_frame(2)
+        browser.click(130 / 160, 20 / 96)
+        browser.click(0.5, 0.9)
+        browser.wait_for("object 1. Press Propagate.")
+        with interruption("undo"):
+            browser.press("Undo")
+        with interruption(None):
+            browser.press("New object")
+            browser.drag((118 / 160, 68 / 96), (130 / 160, 68 / 96))
+        with interruption("propagate"):
+            browser.press("Propagate")
+        browser.wait_for("4 masks of object 1, object 2.")
+        return browser.download_masks(folder)
+
+    @contextmanager
+    def drop_connection(handler):
+        ids = {each["api_name"]: each["id"] for each in page.evaluate("gradio_config.dependencies")}
+        relay.cut(after=handler and b'"fn_index":%d,' % ids[handler])
+        yield
+        browser.expect(page.locator("#notice")).to_contain_text("cannot be reached")
+        relay.restore()
+        browser.expect(page.locator("#notice")).to_be_hidden()
+
+    with Relay(PORT) as relay, context.new_page() as page:
+        browser = Browser(page, 1280, 720, f"http://127.0.0.1:{relay.port}/")
+        expected = annotate(browser, tmp_path / "undisturbed", nullcontext)
+        page.locator("#video").get_by_label("Clear").click()
+        browser.wait_for("Upload an image or a video.")
+        masks = annotate(browser, tmp_path, drop_connection)
+        command = browser.command.input_value()
+    assert browser.questions == []
+    np.testing.assert_array_equal(masks, expected)
+    assert iou(masks[2] == 1, np.isin(truth[2], (1, 3))) > 0.85
+    assert (masks[2, 68, 119:130] == 2).all()
+    assert (tmp_path / "class_names.txt").read_text() == "_background_\nobject 1\nobject 2\n"
+    run_command(command, tmp_path)
+    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), masks)
+
+
+def test_strokes_paint_the_superpixels_on_the_screen(page, tmp_path):
+    browser = Browser(page, 1366, 1000)
+    page.get_by_role("button", name="Superpixel overlay").click()
+    page.get_by_label("number input for Merge down to").fill("20")
+    labels = np.load(browser.download("Superpixels: label map", "--level 20 --format labels", tmp_path))
+    browser.drag((200.5 / 451, 150.5 / 300), (1.1, 150.5 / 300))  # It leaves the image.
+    browser.drag((300.5 / 451, 100.5 / 300), (300.5 / 451, 200.5 / 300), button="right")
+    browser.wait_for("20 superpixels, object 1")
+    browser.choose("File to download")
+    page.get_by_role("option", name="Objects: mask").click()
+    browser.expect(browser.button).to_have_text("Download cat.png")
+    mask = Image.open(browser.download("Objects: mask", NO_COMMAND_FOR_STROKES, tmp_path))
+    np.testing.assert_array_equal(
+        mask, np.isin(labels, np.setdiff1d(labels[150, 200:], labels[100:201, 300]))
+    )
+
+
+def test_the_page_asks_before_it_discards_work_and_says_if_it_is_gone(page, tmp_path):
+    browser, frames = Browser(page, 1366, 768), make_two_disks(2)[0]
+    browser.agrees = False
+    browser.click(0.4, 0.4)
+    browser.wait_for("200 superpixels, object 1")
+    browser.download("Superpixels: label map", "--save_labels", tmp_path)  # It lacks the object.
+    page.get_by_text("Moving gravel").click()
+    browser.press("Remove Image")
+    browser.press("Upload file")
+    page.locator(".source img").dispatch_event("drop")
+    browser.upload_video(frames, tmp_path / "clip.mp4")
+    with page.expect_event("dialog"):
+        page.evaluate("location.reload()")
+    with page.expect_request_finished(lambda request: "/page/open" in request.url) as report:
+        browser.download("Objects: mask", "cat.jpg.*--format mask", tmp_path)
+    browser.upload_video(frames, tmp_path / "clip.mp4")
+    browser.wait_for("Click an object.")
+    assert browser.questions == [*5 * ["confirm"], "beforeunload"]
+
+    browser.wait_for_frame(0)
+    browser.click(30 / 160, 30 / 96)
+    page.locator("#video").get_by_label("Clear").click()
+    page.locator(".source input[type=file]").set_input_files(cli.REPO_ROOT / "demo/cat.jpg")
+    browser.wait_for("object 1. Press Propagate.")
+    assert browser.questions[6:] == 2 * ["confirm"]
+
+    page.request.post(report.value.url.replace("/page/open", "/page/closed"))
+    browser.press("Propagate")
+    browser.expect(page.locator("#notice")).to_contain_text("The work of this page is gone")

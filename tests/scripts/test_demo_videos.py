@@ -4,6 +4,7 @@ import gc
 import shlex
 import shutil
 import weakref
+import zipfile
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -19,9 +20,9 @@ from demo.annotated_video import AnnotatedVideo, CancelledError
 from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, View, add_click
 from demo.commands import build_video_command
 from demo.objects import ObjectMap
-from demo.segmenting import RecentSuperpixels, segment
+from demo.segmenting import RecentObjects, RecentSuperpixels, segment
 from demo.settings import Settings
-from demo.visitor import Visitor
+from demo.visitor import Visitor, Visitors
 from helpers import write_video
 from lib.runtime.errors import InputError
 from lib.video import linking
@@ -67,7 +68,8 @@ def test_an_object_can_start_in_any_frame(propagated):
     video, marks, masks = propagated
     assert min(iou(masks[idx] == label, TRUTH[idx] == label) for idx in range(5) for label in (1, 2)) > 0.85
     assert {frame: each.shown for frame, each in video.keyframes(marks).items()} == {0: {1}, 4: {2}}
-    assert video.is_propagated(marks.rename("cat").new_object())
+    assert video.is_propagated(marks.rename("cat").new_object(), "fast_flow")
+    assert not video.is_propagated(marks, "small_composite")
 
 
 def test_a_correction_annotates_only_its_object_and_reuses_the_graph(propagated, monkeypatch):
@@ -77,7 +79,7 @@ def test_a_correction_annotates_only_its_object_and_reuses_the_graph(propagated,
     labels = video.labels(corrected, 2)
     assert iou(labels != masks[2], TRUTH[2] == 3) > 0.85
     np.testing.assert_array_equal(video.keyframes(corrected)[2].mask, labels == 1)
-    assert not video.is_propagated(corrected)
+    assert not video.is_propagated(corrected, "fast_flow")
     np.testing.assert_array_equal(propagate(video, corrected)[2] == 1, labels == 1)
     np.testing.assert_array_equal(video.labels(corrected.undo(), 2), masks[2])
     assert video.keyframes(corrected.clear()) == {}
@@ -96,6 +98,36 @@ def test_a_negative_click_without_a_mask_is_no_annotation(propagated):
     assert list(video.keyframes(click(video, first, 3, 3, is_negative=True))) == [0]
 
 
+def test_a_click_without_an_effect_creates_no_keyframe(propagated):
+    video, marks, _ = propagated
+    marks = click(video, marks, 2, 1, is_negative=True)  # The current object is the other disk.
+    assert video.annotated_frames(marks) == list(video.keyframes(marks)) == [0, 4]
+    assert video.is_propagated(marks, "fast_flow")
+
+
+def test_the_download_has_the_current_names(propagated):
+    video, marks, _ = propagated
+    for name in ("cat", "Käfer 2"):
+        with zipfile.ZipFile(video.archive(video.find_result(marks), marks.rename(name).names)) as archive:
+            assert archive.read("class_names.txt").decode().splitlines() == ["_background_", "object 1", name]
+
+
+def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypatch):
+    """The last two clicks are made while the propagation runs."""
+    visitors, seen = Visitors(), []
+    visitor = visitors.visit("page")
+    video = visitor.video = open_clip(tmp_path)
+    first = click(video, Marks(), 0, 1)
+    marks = click(video, click(video, first, 2, 3), 2, 2)
+    propagate(video, first, lambda *_: seen.append(video.labels(marks, 2)))
+    visitors.expire(visitor.last_seen + 25 * 3600)
+    monkeypatch.setattr(RecentObjects, "replay", None)
+    monkeypatch.setattr(linking, "LinkedVideo", Mock(wraps=linking.LinkedVideo))
+    assert iou(video.labels(marks.undo(), 2) == 1, TRUTH[2] == 3) > 0.85
+    np.testing.assert_array_equal(propagate(video, marks)[2], seen[0])
+    assert linking.LinkedVideo.called
+
+
 @pytest.mark.slow
 def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path, monkeypatch):
     video, marks, _ = propagated
@@ -105,7 +137,7 @@ def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path
     assert min(iou(masks[idx] == 2, TRUTH[idx] == 2) for idx in range(5)) > 0.85
     result = video.find_result(marks)
     monkeypatch.chdir(tmp_path)
-    shutil.unpack_archive(result.archive)
+    shutil.unpack_archive(video.archive(result, marks.names))
     command = build_video_command("clip", result, {"clip": video.upload, "fast_flow": "fast_flow"})
     files = propagate_masks.main([*shlex.split(command)[2:], "--device=cpu"])
     np.testing.assert_array_equal([Image.open(file) for file in files], masks)

@@ -1,0 +1,134 @@
+"""Connect the widgets of the demo page to their handlers.
+
+No event uses Gradio's queue, because Gradio reloads the page if the stream of that queue breaks. Each event
+is a single request instead, which `connection.js` can repeat. Locks replace the queue's limits.
+"""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from threading import Lock
+from typing import Any
+
+from demo.clicks import Marks
+from demo.layout import RGB, describe_training
+from demo.page import Values
+from demo.video_page import VideoPage
+from demo.visitor import Visitor, Visitors
+
+Handler = Callable[[Visitor, Values], Any]
+
+# A depth map or a next frame belongs to one image, and either an image or a video is open. The browser
+# removes the other files as soon as one is uploaded.
+CLEAR_OTHER_FILES = f"() => [null, null, {RGB!r}]"
+# The progress indicator would cover the visualization and take clicks.
+_OPTIONS = {"queue": False, "preprocess": False, "show_progress": "hidden", "trigger_mode": "always_last"}
+
+
+def connect_widgets(app: Any, page: VideoPage, visitors: Visitors) -> None:
+    """Add all event listeners, inside the `gradio.Blocks` `app`."""
+    gr = page.gr
+
+    def listen(
+        trigger: Any,
+        handler: Handler,
+        inputs: list,
+        outputs: list,
+        lock: AbstractContextManager | None = None,
+        **options: Any,
+    ) -> Any:
+        """Call a handler with the visitor of the request and the values of the `inputs`."""
+
+        def handle(request: Any, *given: Any) -> Any:
+            visitor = visitors.visit(request.session_hash)
+            with lock or nullcontext():
+                return handler(visitor, dict(zip(inputs, given, strict=True)))
+
+        handle.__annotations__["request"] = (
+            gr.Request
+        )  # Gradio passes the request to a parameter of this type.
+        return trigger(handle, inputs, outputs, **{"api_name": handler.__name__, **_OPTIONS, **options})
+
+    _connect_inputs(app, page)
+    _connect_edits(page, listen)
+    _connect_drawing(app, page, listen)
+
+
+def _connect_inputs(app: Any, page: VideoPage) -> None:
+    """Connect the widgets that only change other widgets."""
+    widgets = page.widgets
+    # An example sets all files itself, and triggers neither of these events.
+    for trigger, other in (widgets.image.input, widgets.video), (widgets.video.upload, widgets.image):
+        trigger(None, None, [other, widgets.second, widgets.channels], js=CLEAR_OTHER_FILES)
+    widgets.second.change(page.choose_input, widgets.second, widgets.channels, **_OPTIONS)
+    widgets.channels.change(describe_training, widgets.channels, widgets.training, **_OPTIONS)
+    changed = [widgets.title, widgets.name, *widgets.for_images, *widgets.for_videos]
+    page.gr.on([app.load, widgets.video.change], widgets.choose_layout, widgets.video, changed, **_OPTIONS)
+    widgets.keyframes.input(None, widgets.keyframes, widgets.frame, js="(frame) => frame")
+
+
+def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
+    """Connect the clicks, buttons and fields that edit or propagate the marks of a visitor."""
+    widgets, lock = page.widgets, Lock()
+    fields = [widgets.kind, widgets.mode, widgets.current, widgets.name]
+    inputs = [widgets.event, widgets.image, widgets.video, widgets.picture, *fields]
+    edited = [widgets.work, widgets.frame, *fields, widgets.revision]
+
+    def in_order(name: str, trigger: Any, handler: Handler, outputs: list) -> Any:
+        """Call a handler with the event that `events.js` has recorded for the widget with the ID `name`."""
+        script = f"(_, ...values) => [window.takeEvent?.({name!r}), ...values]"
+        # By default, Gradio drops an event while an earlier one is pending.
+        return listen(
+            trigger, handler, inputs, outputs, lock, api_name=name, js=script, trigger_mode="multiple"
+        )
+
+    def connect(name: str, trigger: Any, edit: Callable[[Marks, Values], Marks]) -> None:
+        def apply(visitor: Visitor, values: Values) -> Values:
+            return page.edit(visitor, values, lambda marks: edit(marks, values))
+
+        in_order(name, trigger, apply, edited)
+
+    in_order("mark", widgets.mark.click, page.mark, edited)
+    connect("open_image", widgets.image.change, lambda marks, _: marks)
+    connect("open_video", widgets.video.change, lambda marks, _: marks)
+    connect("new_object", widgets.new_object.click, lambda marks, _: marks.new_object())
+    connect("undo", widgets.undo.click, lambda marks, _: marks.undo())
+    connect("clear", widgets.clear.click, lambda marks, _: marks.clear())
+    connect("zoom_out", widgets.zoom_out.click, lambda marks, _: marks._replace(zoom=None))
+    connect("set_mode", widgets.mode.input, lambda marks, values: marks._replace(mode=values[widgets.mode]))
+    connect(
+        "choose", widgets.current.input, lambda marks, values: marks._replace(name=values[widgets.current])
+    )
+    connect("rename", widgets.name.blur, lambda marks, values: marks.rename(values[widgets.name]))
+
+    # The propagation starts after the earlier edits. It has its own lock, so that clicks do not wait for it.
+    running = [widgets.propagate, widgets.cancel, widgets.progress, widgets.timer]
+    started = in_order("start_propagation", widgets.propagate.click, page.start_propagation, running)
+    ended = listen(started.then, page.propagate, [widgets.video, widgets.weights], [], Lock())
+    listen(ended.then, page.finish_propagation, [], [*running, widgets.revision])
+    listen(widgets.timer.tick, page.show_progress, [widgets.video], [widgets.progress])
+    listen(widgets.cancel.click, page.cancel_propagation, [widgets.video], [])
+
+
+def _connect_drawing(app: Any, page: VideoPage, listen: Callable[..., Any]) -> None:
+    """Show the result again after each edit, and after each change of a file, a setting or the style."""
+    widgets = page.widgets
+    settings = [widgets.image, widgets.video, widgets.second, widgets.channels, widgets.count]
+    settings += [widgets.has_holes, widgets.compactness, widgets.n_iter, widgets.weights]
+    style = [widgets.kind, widgets.level, widgets.overlay, widgets.color, widgets.width]
+    result = [
+        widgets.picture,
+        widgets.text,
+        widgets.level,
+        widgets.download,
+        widgets.command,
+        widgets.warning,
+    ]
+
+    triggers = [app.load, *(each.change for each in settings)]
+    listen(partial(page.gr.on, triggers), page.announce, settings, [*result, widgets.revision])
+    triggers = [widgets.revision.change, widgets.frame.change, *(each.input for each in style)]
+    inputs = [*settings, widgets.frame, *style]
+    outputs = [*result, widgets.offered, widgets.frame, *widgets.for_videos]
+    drawn = listen(partial(page.gr.on, triggers), page.update, inputs, outputs, Lock())
+    listen(drawn.then, page.segment_frame, [], [widgets.warning, widgets.revision])
