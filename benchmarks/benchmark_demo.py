@@ -1,6 +1,7 @@
-"""Measure how long the web demo takes to answer a click or a change of the frame in a video.
+"""Measure how long the web demo takes to answer a click, a stroke or a change of the frame in a video.
 
-Each time runs from the input in Chromium until the next visualization has loaded. The CPU time is that of the
+Each time runs from the input in Chromium, or the end of a stroke, until the next visualization has loaded.
+The superpixels of a frame are timed from the moment when the frame appears. The CPU time is that of the
 server. The benchmark needs Chromium and Playwright: pip install playwright
 """
 
@@ -26,6 +27,7 @@ EXAMPLES = ("%(prog)s clip.mp4",)
 N_FRAMES = 3  # in which objects are clicked, before and after the propagation
 # Positions as fractions of the frame, and their mouse buttons.
 CLICKS = (0.5, 0.5, "left"), (0.4, 0.6, "left"), (0.6, 0.4, "right"), (0.55, 0.65, "left")
+STROKES = (0.3, 0.3, "left"), (0.4, 0.5, "right")  # Each runs to the right, across a third of the frame.
 
 _TIMEOUT = 600_000  # milliseconds
 _HAS_CHANGED = """(before) => {
@@ -49,13 +51,21 @@ def measure_page(page: Any, server: psutil.Process) -> dict[str, list[tuple[floa
     def annotate(stage: str) -> None:
         for _ in range(N_FRAMES):
             measure(f"change of the frame {stage}", partial(page.keyboard.press, "ArrowRight"))
+            measure(f"superpixels of a frame {stage}", lambda: None)
             box = picture.bounding_box()
             for idx, (x, y, button) in enumerate(CLICKS):
                 position = box["x"] + x * box["width"], box["y"] + y * box["height"]
                 name = "later click" if idx else "first click in a frame"
                 measure(f"{name} {stage}", partial(page.mouse.click, *position, button=button))
+            for x, y, button in STROKES:
+                left, top = box["x"] + x * box["width"], box["y"] + y * box["height"]
+                page.mouse.move(left, top)
+                page.mouse.down(button=button)
+                page.mouse.move(left + box["width"] / 3, top, steps=20)
+                measure(f"stroke {stage}", partial(page.mouse.up, button=button))
 
     expect(page.get_by_label("Result")).to_have_value("Click an object.", timeout=_TIMEOUT)
+    page.wait_for_function(_HAS_CHANGED, arg=picture.evaluate("(image) => image.src"))  # the superpixels
     annotate("before propagation")
     page.get_by_role("button", name="Propagate").click()
     expect(page.get_by_role("button", name="Download")).to_be_enabled(timeout=_TIMEOUT)
@@ -80,7 +90,8 @@ def main(argv: Sequence[str] | None = None) -> None:
         try:
             if server.stdout is None or not server.stdout.readline():  # The first line is the address.
                 raise SystemExit(server.wait())
-            browser = driver.chromium.launch(executable_path=shutil.which("chromium"))
+            chromium = shutil.which("chromium") or shutil.which("chromium-headless-shell")
+            browser = driver.chromium.launch(executable_path=chromium)
             page = browser.new_page(viewport={"width": 1280, "height": 720})
             page.goto(f"http://127.0.0.1:{port}")
             times = measure_page(page, psutil.Process(server.pid))
