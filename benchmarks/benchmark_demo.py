@@ -30,6 +30,7 @@ CLICKS = (0.5, 0.5, "left"), (0.4, 0.6, "left"), (0.6, 0.4, "right"), (0.55, 0.6
 STROKES = (0.3, 0.3, "left"), (0.4, 0.5, "right")  # Each runs to the right, across a third of the frame.
 
 _TIMEOUT = 600_000  # milliseconds
+_WARM_UP = 10_000  # milliseconds in which the server loads the model and segments the first frame
 _HAS_CHANGED = """(before) => {
     const image = document.querySelector(".result img");
     return image && image.src !== before && image.complete;
@@ -65,7 +66,7 @@ def measure_page(page: Any, server: psutil.Process) -> dict[str, list[tuple[floa
                 measure(f"stroke {stage}", partial(page.mouse.up, button=button))
 
     expect(page.get_by_label("Result")).to_have_value("Click an object.", timeout=_TIMEOUT)
-    page.wait_for_function(_HAS_CHANGED, arg=picture.evaluate("(image) => image.src"))  # the superpixels
+    page.wait_for_timeout(_WARM_UP)
     annotate("before propagation")
     page.get_by_role("button", name="Propagate").click()
     expect(page.get_by_role("button", name="Download")).to_be_enabled(timeout=_TIMEOUT)

@@ -7,16 +7,18 @@
     const REPORT_INTERVAL = 60_000; // milliseconds
     const GONE = 410;
     const PROXY_ERRORS = [502, 503, 504];
-    const OFFLINE_TEXT = "The server cannot be reached. Keep this page open, and it continues where you left off.";
+    const OFFLINE_TEXT =
+        "The server cannot be reached. Keep this page open, and it continues where you left off.";
     const GONE_TEXT =
         "The work of this page is gone, because the server was restarted or was out of reach for too long. " +
         "Reload the page to start again.";
-    const DISCARDED_TEXT = "The browser has reloaded this tab to save memory. Work that was not downloaded is gone.";
+    const DISCARDED_TEXT =
+        "The browser has reloaded this tab to save memory. Work that was not downloaded is gone.";
 
     const send = window.fetch.bind(window);
     const query = new URLSearchParams(); // It identifies this page.
     const lastRequests = new Map(); // by their handler; all edits count as one handler.
-    const notice = Object.assign(document.createElement("div"), { id: "notice", role: "alert", hidden: true });
+    const notice = document.createElement("div");
     const connection = (window.connection = { nPendingMarks: 0, isGone: false, report });
     let nRequests = 0;
 
@@ -58,8 +60,8 @@
 
     // The connection may drop between an answer and the visualization or the video that it names.
     async function loadAgain({ target }) {
-        const isCutOff = target.matches?.(".result img") || target.error?.code === MediaError.MEDIA_ERR_NETWORK;
-        if (!isCutOff) return;
+        const isVideoCutOff = target.error?.code === MediaError.MEDIA_ERR_NETWORK;
+        if (!isVideoCutOff && !target.matches?.(".result img")) return;
         const { src } = target;
         await new Promise((resolve) => setTimeout(resolve, RETRY_DELAY));
         await sendUntilAnswered("page/open", { method: "POST" });
@@ -72,14 +74,15 @@
         query.set("session", session_hash);
         // A request waits for the previous one, so that an old answer never replaces a newer one.
         const handler = data[0]?.order ? "edits" : fn_index;
-        const request = Promise.resolve(lastRequests.get(handler)).then(() => sendUntilAnswered(address, options));
+        const previous = lastRequests.get(handler) ?? Promise.resolve();
+        const request = previous.then(() => sendUntilAnswered(address, options));
         lastRequests.set(handler, request);
         const nMarks = data[0]?.x === undefined ? 0 : 1;
         connection.nPendingMarks += nMarks;
         return request.finally(() => (connection.nPendingMarks -= nMarks));
     };
 
-    document.body.append(notice);
+    document.body.append(Object.assign(notice, { id: "notice", role: "alert", hidden: true }));
     if (document.wasDiscarded) showNotice(DISCARDED_TEXT);
     notice.addEventListener("click", () => showNotice(connection.isGone ? GONE_TEXT : ""));
     setInterval(report, REPORT_INTERVAL);

@@ -83,12 +83,13 @@
         cancelDrag();
         const first = path.findIndex((point) => point.isInside);
         if (first < 0) return;
+        const hasModifier = start.shiftKey || start.altKey || start.ctrlKey || start.metaKey;
         pending.mark.push({
             order: ++nEvents,
             x: path[first].x,
             y: path[first].y,
             path: trail ? path.slice(first).map(({ x, y }) => [x, y]) : [],
-            is_negative: start.button === 2 || start.shiftKey || start.altKey || start.ctrlKey || start.metaKey,
+            is_negative: start.button === 2 || hasModifier,
             is_on_result: start.target.closest(".result") !== null,
         });
         document.getElementById("mark").click();

@@ -75,11 +75,10 @@ class Page:
         points = [(event["x"], event["y"]), *event.get("path", ())]
         if event["is_on_result"]:
             points = [view.from_shown(*point) for point in points]
+        x, y = points[0]
         stroke = Stroke(tuple(points), level) if len(points) > 1 else None
         options = {"is_negative": event["is_negative"], "frame": frame, "stroke": stroke}
-        return self.edit(
-            visitor, values, lambda marks: add_click(marks, *points[0], view, settings, **options)
-        )
+        return self.edit(visitor, values, lambda marks: add_click(marks, x, y, view, settings, **options))
 
     def choose_input(self, second: dict | None) -> str:
         """Return the input that a new second file suggests."""

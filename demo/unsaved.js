@@ -18,7 +18,8 @@
 
     function hasUnsavedWork() {
         const { isGone, nPendingMarks } = window.connection;
-        return !isGone && (window.hasUnsentMarks() || nPendingMarks > 0 || !downloaded.has(readFingerprint("work")));
+        const isMarking = window.hasUnsentMarks() || nPendingMarks > 0;
+        return !isGone && (isMarking || !downloaded.has(readFingerprint("work")));
     }
 
     async function recordDownload({ target }) {
