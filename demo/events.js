@@ -51,6 +51,7 @@
         cancelDrag(); // A second finger zooms the page.
         const isSecondFinger = event.pointerType === "touch" && !event.isPrimary;
         if (!event.target.matches(IMAGES) || ![0, 2].includes(event.button) || isSecondFinger) return;
+        if (event.target.complete && event.target.naturalWidth === 0) return; // It has failed to load.
         drag = { start: event, path: [locate(event.target, event)], trail: null };
     }
 

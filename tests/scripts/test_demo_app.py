@@ -463,6 +463,21 @@ def test_a_click_arrives_while_the_next_picture_loads(page):
         route.abort()
 
 
+def test_a_picture_that_fails_to_load_takes_no_click_and_loads_again(page):
+    browser = Browser(page, 1366, 768)
+    browser.expect(browser.picture).to_have_js_property("naturalWidth", 1000)
+    for pattern in ("**/0_0_300_451.jpg", "**/page/open?*"):
+        page.route(pattern, lambda route: route.abort())
+    browser.click(0.1, 0.5)
+    browser.expect(page.locator("#notice")).to_be_visible()
+    browser.click(0.5, 0.5)
+    page.unroute_all()
+    browser.expect(browser.picture).to_have_js_property("naturalWidth", 1000)
+    browser.click(0.9, 0.5)
+    browser.wait_for_command("positive:40[56],")
+    assert browser.command.input_value().count("--click") == 2
+
+
 def test_superpixels_with_focus_and_depth(page, tmp_path):
     image_rgb = make_quadrants(184, 120)[0]  # The picture of this tall image has margins at its sides.
     depth = 1000 + 500 * (np.hypot(*(np.indices((184, 120)) - 60)) < 35).astype(np.uint16)
@@ -644,7 +659,7 @@ def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
 
 
 def test_a_dropped_connection_changes_nothing(context, tmp_path):
-    """It drops before a stroke, and before the answers to an Undo and to a propagation arrive."""
+    """It drops before a request, and before the answers to an Undo, a stroke and a propagation arrive."""
     frames, truth = make_two_disks(4)
 
     def annotate(browser, folder, interruption):
@@ -662,6 +677,8 @@ def test_a_dropped_connection_changes_nothing(context, tmp_path):
             browser.press("Undo")
         with interruption(None):
             browser.press("New object")
+        browser.expect(browser.picture).to_have_js_property("naturalWidth", 1000)
+        with interruption("mark"):
             browser.drag((118 / 160, 68 / 96), (130 / 160, 68 / 96))
         with interruption("propagate"):
             browser.press("Propagate")
