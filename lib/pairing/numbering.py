@@ -26,6 +26,11 @@ _CLOCK = re.compile(
     rf"|(?P<units>(?:\d+(?:h|min|m)_?)+\d+)|\d\d(?:[-_.: ]{_MINUTE}){{1,2}}|(?!00){_HOUR}(?:{_MINUTE}){{2}})"
     r"(?!\d)(?:s?[-_. ]+\(?(?:f|frame_?)?(?P<counter>\d+))?"
 )
+_TEXT_BEFORE_TIME = re.compile(
+    rf"(?<!\d)(?P<date>{_DATE})(?P<text>\D|\D.*?\D)"
+    r"(?!(?<=[a-gi-zA-Z])\d\d(?:_|$))"  # The numbers in cam01_ and t10 belong to their words, unlike in h10.
+    rf"(?P<time>{_HOUR}(?P<minutes>\D?{_MINUTE}){{1,2}}(?!\d)|{_HOUR}h?(?=\D*$))"
+)
 # Label Studio puts 8 hexadecimal digits before the name of an image, and Roboflow puts a hash behind it.
 _PREFIX, _SUFFIX = re.compile(r"^[0-9a-f]{8}-(?=.)"), re.compile(r"_[A-Za-z]+\.rf\.\w+$")
 ADDED_BY_TOOLS = re.compile(f"{_PREFIX.pattern}|{_SUFFIX.pattern}")
@@ -61,6 +66,7 @@ def mark_clock(names: Sequence[str]) -> list[str] | None:
 
     A time that stays the same while another number counts the frames is the title of a video instead.
     """
+    names = _join_date_and_time(names)
     found = [match for name in names if (match := _CLOCK.search(name))]
     if len(found) < len(names) or len({match["counter"] is None for match in found}) > 1:
         return None
@@ -156,6 +162,18 @@ def frame_interval(positions: Sequence[float] | np.ndarray) -> float:
     """Return the typical distance between frame numbers or timestamps; infinite for a single frame."""
     steps = np.sort(np.diff(positions))
     return float(steps[(len(steps) - 1) // 2]) if len(steps) else np.inf
+
+
+def _join_date_and_time(names: Sequence[str]) -> Sequence[str]:
+    """Move any text between a date and a time to the front. Unlike a counter, a time has units or wraps."""
+    found = [match for name in names if (match := _TEXT_BEFORE_TIME.search(name))]
+    if len(found) < len(names) or all(match["time"].startswith("00") for match in found):
+        return names
+    last = sorted({int(match["time"].rstrip("h")[-2:]) for match in found})
+    wraps = last[-1] + frame_interval(last) >= (60 if found[0]["minutes"] else 24)
+    if not wraps and not re.search("[h:]", found[0]["time"]):
+        return names
+    return [_TEXT_BEFORE_TIME.sub(r"\g<text>\g<date>_\g<time>", name, count=1) for name in names]
 
 
 def _align_decimals(names: Sequence[str]) -> Sequence[str]:
