@@ -36,6 +36,7 @@ def _whole_word(*kinds: str) -> re.Pattern[str]:
 FRAME_WORD, DEPTH_WORD, CHANNEL_WORD = _whole_word(_FRAME), _whole_word(_DEPTH), _whole_word(_CHANNEL)
 FRAME_OR_LABEL_WORD = _whole_word(_FRAME, _LABEL)
 FRAME_OR_EXTRA_WORD = _whole_word(_FRAME, _CHANNEL, _FLOW)
+VIDEO_WORD = _whole_word("vid(?:eo)?|clip|movie|seq(?:uence)?|scene|shot|take|cam(?:era)?", _FRAME, _LABEL)
 KIND_WORD = _whole_word(_FRAME, _CHANNEL, _FLOW, _LABEL)
 # This also matches parts of words, as in "gtFine_labelIds", so it only suggests ground truth.
 LABEL_WORD = re.compile(r"(?i)mask|label|annot|truth|segment|(?<![a-z])(gt|seg)(?![a-z])|(1st|2nd)_manual")

@@ -18,9 +18,12 @@ import numpy as np
 from lib.pairing.kinds import (
     DEPTH_WORD,
     IMAGE_WORDS,
+    VIDEO_WORD,
+    spell,
     without_kinds,
     words_of,
 )
+from lib.pairing.listing import list_visible
 from lib.pairing.names import match_names
 from lib.pairing.numbering import (
     count_steps,
@@ -35,7 +38,7 @@ from lib.pairing.numbering import (
     read_timestamps,
 )
 from lib.pairing.places import Claim, folder_of
-from lib.pairing.scenes import are_other_splits, count_shared, keep_best, subject_of
+from lib.pairing.scenes import are_other_splits, count_shared, diverging_folders, keep_best, subject_of
 from lib.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
 from lib.pairing.titles import (
     is_doubtful,
@@ -87,6 +90,7 @@ def pair_files(
     others: Collection[Path] = (),
     are_labels: bool = True,
     by_order: bool = False,
+    is_one_video: bool = False,
 ) -> dict[Path, Match]:
     """Return the files of each image that has some.
 
@@ -103,6 +107,8 @@ def pair_files(
         True for labels, of which an image may have one file per object, and False for depth or flow.
     by_order : bool
         True if sequences may also be paired by timestamp or position, or despite another title.
+    is_one_video : bool
+        True if the run has no other video, so that numbered folders of labels are objects.
 
     Returns
     -------
@@ -141,7 +147,9 @@ def pair_files(
                 log_once(logger, "other split", "%s is in another split than its image %s", claim.file, image)
                 found[image].append(claim)
     return {
-        image: _choose_files(image, found[image], links, are_labels) for image in images if image in found
+        image: _choose_files(image, found[image], links, are_labels, is_one_video)
+        for image in images
+        if image in found
     }
 
 
@@ -239,13 +247,18 @@ def _prefer(images: list[Path], claim: Claim) -> list[Path]:
     return keep_best(ranks)
 
 
-def _choose_files(image: Path, claims: list[Claim], links: _Links, are_labels: bool) -> Match:
+def _choose_files(
+    image: Path, claims: list[Claim], links: _Links, are_labels: bool, is_one_video: bool
+) -> Match:
     """Keep the files with the most reliable rule and the closest folder, and among them the equal names."""
     if len(claims) == 1:
         return Match(claims, links[claims[0]][1])
     rule = min((links[claim][1] for claim in claims), key=list(Rule).index)
-    folders = {claim: words_of(dirname(claim.name)) for claim in claims if links[claim][1] is rule}
-    closeness = {claim: count_shared(words_of(folder_of(image)), words) for claim, words in folders.items()}
+    folders = {claim: dirname(claim.name) for claim in claims if links[claim][1] is rule}
+    if is_one_video:
+        folders = {claim: _without_object(folder, image) for claim, folder in folders.items()}
+    words = words_of(folder_of(image))
+    closeness = {claim: count_shared(words, words_of(folder)) for claim, folder in folders.items()}
     rivals = defaultdict(list)  # Labels in another folder or format may be other objects, or alternatives.
     for claim in keep_best(closeness):
         rivals[(claim.place, claim.file.parent, claim.file.suffix) if are_labels else ()].append(claim)
@@ -254,6 +267,22 @@ def _choose_files(image: Path, claims: list[Claim], links: _Links, are_labels: b
         names = {claim: (*Path(claim.name).parts[-2:], Path(claim.name).stem) for claim in group}
         kept += [claim for claim in group if image.stem in names[claim]] or group
     return Match(kept, rule)
+
+
+def _without_object(folder: str, frame: Path) -> str:
+    """Drop a last folder such as 002 or cell_2, which shares at most a number with the path of a video."""
+    ours, theirs = diverging_folders(folder_of(frame), folder)
+    last = next(filter(subject_of, reversed(theirs)), folder)
+    name, own = basename(last), [*map(basename, ours)]
+    shared = set(words_of(name)).intersection(words_of(" ".join(own)))
+    is_video = name in own or VIDEO_WORD.search(name) or len(shared) > 1 or any(map(str.isalpha, shared))
+    if is_video or not shared:
+        return folder
+    for path in (Path(each) for each in ours if name in spell(basename(each))):
+        videos = {path.name.replace(name, each.name) for each in list_visible(Path(last).parent)}
+        if len(videos.intersection(each.stem for each in list_visible(path.parent))) > 1:
+            return folder  # The folders 01 and 02 mirror the videos clip_01 and clip_02.
+    return dirname(last)
 
 
 def _link_by_number(

@@ -127,8 +127,7 @@ def boxes(tmp_path_factory):
                 FRAMES[0, :22, -24:] // 2 + 160 * np.eye(3, dtype=np.uint8)[label - 1],
                 label,
             )
-    # Pairing takes a numbered folder, as `mktemp` makes it, for the scene of the masks in 001/.
-    file = tmp_path_factory.getbasetemp() / "boxes.mp4"
+    file = tmp_path_factory.mktemp("video1") / "boxes_02.mp4"
     write_video(av, file, frames)
     segmenter = lib.Segmenter.from_checkpoint("fast_flow")
     return file, LinkedVideo(segmenter, lib.open_video(file), FrameFiles(), default_flow(segmenter)), masks
@@ -139,7 +138,6 @@ def boxes(tmp_path_factory):
 def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_added(name, boxes, monkeypatch):
     video, graph, masks = boxes
     # The graph does not depend on the annotations, so all runs share it.
-    monkeypatch.setattr(lib.Segmenter, "from_checkpoint", lambda *_, **__: graph.segmenter)
     monkeypatch.setattr("lib.inference.mask_files.LinkedVideo", lambda *_, **__: graph)
 
     def find_labels(*options):
