@@ -67,7 +67,8 @@ def propagate_keyframes(
     is_partial = not any(keyframe.erased for keyframe in keyframes.values())
     if not is_partial:
         n_needed = max(masks) + 1
-        first_pass = progress(islice(graph.iter_masks(masks, VOID, partial=True), n_needed), n_needed)
+        shown = {idx: mask for idx, mask in masks.items() if keyframes[idx].shown} or masks
+        first_pass = progress(islice(graph.iter_masks(shown, VOID, partial=True), n_needed), n_needed)
         masks = {
             idx: (mask * ~np.isin(mask, _find_absent(keyframes, idx))).astype(np.uint8)
             for idx, (_, mask) in enumerate(first_pass)

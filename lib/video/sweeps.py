@@ -3,7 +3,7 @@
 Where the image has not changed since the keyframe, its labels are copied instead of predicted.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -46,6 +46,7 @@ class Sweeper:
     def __init__(
         self, network: Propagator, frames: Sequence[FrameRegions], is_background: np.ndarray
     ) -> None:
+        self.recalls_hidden = False  # If True, an object is remembered however many keyframes lack it.
         self._network, self._frames, self._n_embedding = network, frames, count_embedding(frames)
         self._is_background = torch.from_numpy(is_background)
 
@@ -86,6 +87,13 @@ class Sweeper:
             estimate, previous = Estimate(key.key_idx, csr_array(probabilities), is_still), regions
             yield estimate
 
+    def find_views(self, chosen: Iterable[int], given: Mapping[int, csr_array]) -> list[int]:
+        """Return the keyframes that best show the objects that are mostly hidden in the `chosen` ones."""
+        areas = {idx: self._frames[idx].graph.sizes @ fractions for idx, fractions in given.items()}
+        table, seen = np.stack(list(areas.values())), np.max([areas[idx] for idx in chosen], axis=0)
+        is_hidden = (seen < table.max(axis=0) / 2) & ~self._is_background.numpy()
+        return [list(given)[row] for row in np.unique(table.argmax(axis=0)[is_hidden])]
+
     @torch.no_grad()
     @torch.autocast("cpu", enabled=False)
     def _step(
@@ -100,6 +108,8 @@ class Sweeper:
         """Return the memory of a sweep from a keyframe to `last`, with the keyframes nearest to `last`."""
         others = sorted(given.keys() - {idx}, key=lambda other: (abs(other - last), other))
         keyframes = {idx: labels} | {other: given[other].toarray() for other in others[:_N_OTHER_KEYFRAMES]}
+        if self.recalls_hidden:
+            keyframes |= {other: given[other].toarray() for other in self.find_views(keyframes, given)}
         direction = 1 if last >= idx else -1
         labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in keyframes.items()]
         memory = Memory(labeled, self._is_background)

@@ -167,6 +167,28 @@ def test_a_partial_mask_adds_its_object(two_disks, keys, caplog):
         assert worst_iou(found == label, labels == label) > 0.85
         np.testing.assert_array_equal(found[idx] == label, masks[idx] == label)
         assert set(np.unique(masks[idx])) == {0, label}  # The given arrays are not changed.
+    (message,) = caplog.messages
+    assert message.startswith("blank partial masks are ignored: frame 4;")
+
+
+@pytest.fixture(scope="module")
+def behind_a_post():
+    """The first of two disks is hidden in the frames 5 to 7."""
+    frames, labels = move_disks([[(row, 16 + 6 * idx) for idx in range(14)] for row in (18, 52)], (68, 112))
+    frames[labels == 2] = 40, 200, 60
+    frames[:, :35, 32:73], labels[:, :35, 32:73] = 200, 0
+    assert not (labels[5:8] == 1).any()
+    return VideoGraph(SEGMENTER, frames), labels
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("key", "others"), [(0, [6, 12]), (0, [5, 6, 7]), (13, [1, 5, 6, 7, 8])])
+def test_partial_masks_of_another_object_do_not_end_a_hidden_one(behind_a_post, key, others, caplog):
+    graph, labels = behind_a_post
+    masks = {idx: labels[idx] * (labels[idx] == 2) for idx in others}
+    found = graph.propagate({key: labels[key] * (labels[key] == 1), **masks}, partial=True)
+    assert worst_iou(found[[0, -1]] == 1, labels[[0, -1]] == 1) > 0.8
+    assert not (found[5:8] == 1).any()
     assert not caplog.messages
 
 
@@ -246,6 +268,19 @@ def test_an_object_that_is_too_small_is_named(graph, caplog):
     mask[32, 24] = 77
     assert graph.propagate({0: mask})[0, 32, 24] == 77
     assert caplog.messages[0].endswith("to be carried: label 77")
+
+
+def test_a_large_object_that_is_lost_is_not_called_small(caplog):
+    frames = [FRAMES[0], make_clip(1, start=-99)[0][0]]
+    assert not VideoGraph(SEGMENTER, frames, single_shot=True).propagate({0: MASKS[0]})[1].any()
+    assert caplog.messages == ["in frames 0 to 1, these objects are lost outside their keyframes: label 1"]
+
+
+def test_a_tiny_object_that_a_still_scene_keeps_is_not_reported(caplog):
+    mask = np.zeros_like(MASKS[0])
+    mask[32, 24] = True
+    assert VideoGraph(SEGMENTER, FRAMES[[0, 0]]).propagate({0: mask})[1, 32, 24]
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize(
