@@ -1,13 +1,15 @@
 """Decide which objects in the annotated frames of a video are the same, and how they look in the output.
 
-A label map of a whole frame identifies its objects by their values, or by their colors if an editor has
-changed the values. Shapes, and masks of single objects, are identified by a name. They are numbered in the
-order of the frames, so an object that is added in a later frame changes no other label.
+Stored values win: a gray or indexed label map keeps its values. They are translated, with a warning, only if
+all of them match the colors of known objects one to one, as in an output that an editor has saved with other
+values. An RGB map identifies its objects by their colors. A mask of one object is identified by its path
+alone, and a shape by its name. These are numbered in the order of the frames, so that an object that is added
+in a later frame changes no other label.
 """
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, count
 from pathlib import Path
@@ -16,6 +18,7 @@ from textwrap import shorten
 import numpy as np
 from PIL import Image, ImageColor, UnidentifiedImageError
 
+from lib.annotations.annotation_files import DrawnImage
 from lib.annotations.class_fields import find_class_fields
 from lib.annotations.label_maps import LabelMapFile, color_key, find_medians, read_colors, voc_colors
 from lib.annotations.meaning import Decision, Label
@@ -41,12 +44,15 @@ class Annotation:
         self.is_like_output = isinstance(label, LabelMapFile) and label.is_like_output
         # The objects of a CVAT export have a class map, and are numbered again in each frame.
         self.is_map = isinstance(label, LabelMapFile) and stored.class_map is None
-        self.objects: list[int] = np.setdiff1d(np.ma.compressed(stored.labels), [0]).tolist()
+        self.values: list[int] = np.unique(np.ma.compressed(stored.labels)).tolist()
+        self.objects = [value for value in self.values if value]
         self.mode, self.palette = "", np.zeros((0, 3), np.uint8)
         self.colors: dict[int, Key] = {}  # of each value; empty unless the file has colors or a palette
         self.has_values = True  # False if the reader has numbered the colors
         if isinstance(label, LabelMapFile):
             self._read_format(label.file)
+        # An editor that builds a new palette may move the black background to another index.
+        self.background = min((value for value, color in self.colors.items() if not color), default=0)
         # A white mask or a cut-out has no value that could tell it from another object.
         is_opaque = self.objects == [1] and self.mode in ("1", "LA", "RGBA")
         self.is_binary = not self.colors and (is_opaque or self.objects in ([WHITE], [2**16 - 1]))
@@ -59,7 +65,7 @@ class Annotation:
             self.mode, self.palette = image.mode, np.array(image.getpalette() or [], np.uint8).reshape(-1, 3)
             indices = np.unique(np.asarray(image)).tolist() if image.mode == "P" and has_values else []
             # If the indices are not the labels, the reader has taken the gray values of the palette.
-            if indices and set(self.objects) <= set(indices) and indices[-1] < len(self.palette):
+            if indices and set(self.values) <= set(indices) and indices[-1] < len(self.palette):
                 self.colors = {idx: color_key(self.palette[idx].tolist()) for idx in indices}
 
 
@@ -91,49 +97,94 @@ class Objects:
                 self._add(label, _default_color(label))
             labels[value] = self._by_name[name if name in merged else own]
 
-    def add_map(self, annotation: Annotation) -> None:
-        """Add the objects of a label map of a whole frame, which may be a corrected output."""
-        colors = annotation.colors or _show_grays(annotation)
-        known = {} if annotation.colors else self._match_grays(annotation)
-        if len(set(annotation.colors.values())) == len(colors):  # A palette may repeat a color.
-            known = {value: self._by_color[each] for value, each in colors.items() if each in self._by_color}
-        keeps_values = annotation.has_values and all(value == label for value, label in known.items())
-        if keeps_values and annotation.colors and self.mode in ("", "L"):
+    def add_maps(self, annotations: Sequence[Annotation]) -> None:
+        """Add label maps of whole frames. Those that may need a translation wait for the others' objects."""
+        doubtful = []
+        for each in annotations:
+            if self._has_labels(each) and _changes(self._match(each)):
+                doubtful.append(each)
+            else:
+                self._add_map(each)
+        for each in sorted(doubtful, key=lambda each: -len(each.objects)):
+            self._add_doubtful(each)
+
+    def _has_labels(self, annotation: Annotation) -> bool:
+        """Return False if only the colors of a map count, because it or the first map stores no values."""
+        return annotation.has_values and not (self.mode == "RGB" and annotation.colors)
+
+    def _add_map(self, annotation: Annotation) -> None:
+        colors, has_labels = annotation.colors or _show_grays(annotation), self._has_labels(annotation)
+        if has_labels and annotation.colors and self.mode in ("", "L"):
             self.mode, self.palette[: len(annotation.palette)] = "P", annotation.palette
             self.colors = {label: color for label, color in self.colors.items() if label not in colors}
         self.mode = self.mode or ("RGB" if annotation.colors else "1" if annotation.mode == "1" else "L")
         labels = self.labels[annotation] = {}
         for value, color in colors.items():
-            if keeps_values or value in known:
-                labels[value] = known.get(value, value)
-            else:
-                labels[value] = self._find_free_label(color) if color else 0
-            if keeps_values and value and max(to_rgb(color)) < _MIN_VISIBLE:
+            labels[value] = value if has_labels else self._find_label(color)
+            if has_labels and value and max(to_rgb(color)) < _MIN_VISIBLE:
                 self._add(value, _default_color(value))
             self._add(labels[value], color)
         if annotation.is_binary:
-            self._by_color.setdefault(WHITE, labels[annotation.objects[0]])
+            self._by_color.setdefault(WHITE, annotation.objects[0])
+
+    def _add_doubtful(self, annotation: Annotation) -> None:
+        """Add a map in which some values have the colors of other labels."""
+        matches, file = self._match(annotation), annotation.label.file
+        changes = shorten(", ".join(_changes(matches)), MAX_LINE)
+        if changes and len(set(matches.values())) == len(annotation.values):
+            logger.warning("%s has the colors of known objects, so it is translated: %s", file, changes)
+            self.labels[annotation] = matches
+            return
+        if annotation.colors and 0 in map(matches.get, annotation.objects):
+            logger.warning("%s does not store its background as 0, so it is read as an RGB map", file)
+            annotation.has_values = False
+        elif changes and annotation.colors:
+            logger.warning("%s keeps its indices; if its colors identify the objects, save it as RGB", file)
+        self._add_map(annotation)
+
+    def _match(self, annotation: Annotation) -> dict[int, int]:
+        """Return the known label that has the color or the brightness of each value, if there is one."""
+        if annotation.is_binary and self._by_color.get(WHITE):
+            return {value: self._by_color[WHITE] if value else 0 for value in annotation.values}
+        if not annotation.colors:
+            return self._match_grays(annotation)
+        matches, own = {}, dict(enumerate(map(color_key, annotation.palette.tolist())))
+        unused = {color for value, color in own.items() if value not in annotation.colors}
+        if max(annotation.colors) == len(own) - 1 and not unused <= self._by_color.keys():
+            return {}  # A colormap was scaled to the highest label of this frame.
+        for value in annotation.values:
+            color = annotation.colors[value]
+            if (label := self._by_color.get(color)) is not None:
+                expected = self.colors.get(value, color_key(self.palette[value].tolist()))
+                is_repeated = own.get(label) == color or (label and expected == color)  # by the palette
+                matches[value] = value if is_repeated else label
+        return matches
 
     def _match_grays(self, annotation: Annotation) -> dict[int, int]:
-        """Return the labels of values that are not labels, because an editor has saved an output as gray."""
-        values = annotation.objects
-        if annotation.is_binary and WHITE in self._by_color:
-            return {values[0]: self._by_color[WHITE]}
-        is_continued = self.mode == "L" and max(values, default=0) <= max(self.colors) + _MAX_GAP
-        if is_continued or not self.colors.keys().isdisjoint(values):
+        is_continued = self.mode == "L" and max(annotation.values, default=0) <= max(self.colors) + _MAX_GAP
+        if is_continued or annotation.mode not in ("L", "LA", "P", "RGB", "RGBA"):
             return {}
-        grays = {label: np.dot(to_rgb(color), _LUMA) for label, color in self.colors.items() if label}
-        return {value: label for value in values for label, gray in grays.items() if abs(gray - value) < 1}
+        matches = {}
+        for label, color in (self.colors | ({0: 0} if 0 in annotation.values else {})).items():
+            gray = np.dot(to_rgb(color), _LUMA)
+            for value in {int(gray), round(gray)}.intersection(annotation.values):
+                if value == label or value not in self.colors:
+                    matches[value] = label
+        return matches
 
     def _add(self, label: int, color: Key) -> None:
         self.colors.setdefault(label, color)
         self._by_color.setdefault(color, label)
 
-    def _find_free_label(self, color: Key = 0) -> int:
-        """Return the unused entry of the palette that has a color, or else the lowest unused label."""
-        entries = np.flatnonzero((self.palette == to_rgb(color)).all(axis=1)).tolist() if color else []
+    def _find_label(self, color: Key) -> int:
+        """Return the label of a color. A new color gets its entry of the palette, if that is unused."""
+        if color in self._by_color or not color:
+            return self._by_color.get(color, 0)
+        return self._find_free_label(np.flatnonzero((self.palette == to_rgb(color)).all(axis=1)).tolist())
+
+    def _find_free_label(self, preferred: Sequence[int] = ()) -> int:
         taken = {0, self._reserved, *self.colors}
-        return next(label for label in chain(entries, count(1)) if label not in taken)
+        return next(label for label in chain(preferred, count(1)) if label not in taken)
 
 
 def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partial: bool) -> Objects:
@@ -155,18 +206,15 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
     if not originals and len(first) == 1 and isinstance(first[0].label, LabelMapFile):
         originals = first  # It keeps its values, as it did before other objects were added.
 
-    names = _name_objects(named)
+    names = _name_objects(named, partial=partial)
     n_files = Counter(name for own in names.values() for name in set(own.values()))
     repeated = {name for own in names.values() for name, n in Counter(own.values()).items() if n > 1}
     merged = {name for name in repeated if n_files[name] > 1}
     objects = Objects(reserved)
-    for annotation in originals:
-        objects.add_map(annotation)
+    objects.add_maps(originals)
     for annotation in named:
         objects.add_named(annotation, names[annotation], merged)
-    for annotation in maps:
-        if annotation not in originals:
-            objects.add_map(annotation)
+    objects.add_maps([each for each in maps if each not in originals])
 
     if merged:
         text = "objects with one name or class cannot be told apart between frames, and share a label: %s; %s"
@@ -179,6 +227,10 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
 def to_rgb(color: Key) -> tuple[int, ...]:
     """Invert `color_key`."""
     return ImageColor.getrgb(color) if isinstance(color, str) else 3 * (color,)
+
+
+def _changes(matches: Mapping[int, int]) -> list[str]:
+    return [f"{value} to {label}" for value, label in matches.items() if value != label]
 
 
 def _default_color(label: int) -> Key:
@@ -198,9 +250,11 @@ def _rank_as_original(annotation: Annotation) -> tuple[bool, ...]:
     """Return the signs that a label map is an output that an editor has converted, the strongest first."""
     has_numbers = not annotation.colors and max(annotation.objects, default=0) < _MAX_GAP
     return (
+        not annotation.objects,
         annotation.is_like_output,
         not has_numbers or annotation.mode == "1",
         str not in map(type, annotation.colors.values()),
+        annotation.background != 0,
         not annotation.has_values,
     )
 
@@ -221,21 +275,26 @@ def _find_subjects(annotations: Sequence[Annotation]) -> dict[Annotation, frozen
     """Return the words that only some paths have, such as "cat" in cat/00000.png, for the files with any."""
     words = {each: frozenset(words_of(str(each.series.with_suffix("")))) for each in annotations}
     common = {"cutout"}.union(frozenset.intersection(*words.values()) if words else ())
-    return {each: own - common for each, own in words.items() if own - common and not each.is_like_output}
+    if not all(each.is_like_output and each.is_binary for each in annotations):
+        words = {each: own for each, own in words.items() if not each.is_like_output}
+    return {each: own - common for each, own in words.items() if own - common}
 
 
-def _name_objects(annotations: Sequence[Annotation]) -> dict[Annotation, dict[int, str]]:
+def _name_objects(annotations: Sequence[Annotation], *, partial: bool) -> dict[Annotation, dict[int, str]]:
     """Return the name of each value in each file. The order of shapes says nothing about their identity."""
     shapes: dict[Path, list[Shape]] = defaultdict(list)
     for each in annotations:
         shapes[each.label.file] += each.stored.shapes.values()
     decision = Decision(class_fields={file: fields[0] for file, fields in find_class_fields(shapes).items()})
+    with_several = {each.series for each in annotations if len(each.objects) > 1}
+    joining = _find_joining_groups(annotations, partial=partial)
     names: dict[Annotation, dict[int, str]] = {}
     for each in annotations:
         own = names[each] = {}
         if each.is_map:
             for value in each.objects:
-                own[value] = f"{value if each.has_values else each.colors[value]} in {each.series}"
+                key = value if each.has_values else each.colors[value]
+                own[value] = f"{key} in {each.series}" if each.series in with_several else str(each.series)
         elif isinstance(each.label, LabelMapFile) and each.stored.class_map is not None:
             classes = find_medians(np.ma.getdata(each.stored.class_map.labels)[..., None], each.stored.labels)
             colors, has_values = read_colors(each.label.class_file)
@@ -244,9 +303,27 @@ def _name_objects(annotations: Sequence[Annotation]) -> dict[Annotation, dict[in
         else:
             for value in each.objects:
                 shape = each.stored.shapes[value]
-                group = "" if shape.group is None else f", group {shape.group}"
+                is_identity = shape.group is not None and (shape.name, shape.group) not in joining
+                group = f", group {shape.group}" if is_identity else ""
                 own[value] = f"{decision.class_of(each.label.file, shape)}{group}"
     return names
+
+
+def _find_joining_groups(annotations: Sequence[Annotation], *, partial: bool) -> set[tuple[str, Hashable]]:
+    """Return the groups that only join the parts of an object, which has no group in other frames."""
+    by_class: dict[str, dict[int, set[Hashable]]] = defaultdict(lambda: defaultdict(set))
+    with_parts = set()
+    for each in annotations:
+        if isinstance(each.label, DrawnImage):
+            with_parts |= {key for key, n in Counter(key for key, _ in each.label.shapes).items() if n > 1}
+        for shape in each.stored.shapes.values():
+            by_class[shape.name][each.frame_idx].add(shape.group)
+    joining = set()
+    for name, frames in by_class.items():
+        others = {group for groups in frames.values() if None in groups for group in groups}
+        if others and all(len(groups - others) <= 1 for groups in frames.values()):
+            joining |= {(name, group) for groups in frames.values() for group in groups - others}
+    return joining & with_parts if partial else joining  # In a partial mask, a group may add an object.
 
 
 def _warn_of_equal_values(maps: Sequence[Annotation], objects: Objects) -> None:

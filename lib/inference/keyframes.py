@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 from PIL import Image
+from skimage.segmentation import find_boundaries
 
 from lib.annotations.annotation_files import lay_on_top
 from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_natural_image, voc_colors
@@ -22,6 +23,7 @@ logger = logging.getLogger(__name__)
 
 _N_PALETTE_COLORS = 256
 _N_LOGGED_FRAMES = 20
+_MIN_AREA_RATIO = 0.8  # An object that is drawn again keeps about its area, unlike a nucleus in its cell.
 
 
 class Keyframes(NamedTuple):
@@ -60,11 +62,7 @@ def read_keyframes(
         idx: [_read_annotation(decision, label, idx, frames[idx], shape) for label in labels[idx]]
         for idx in sorted(labels)
     }
-    for *others, last in by_frame.values():
-        if others and _is_correction(last, others):
-            logger.info("%s replaces %s", last.label.file, others[0].label.file)
-            for other in others:
-                other.is_replaced = True
+    _replace_corrected([own for own in by_frame.values() if len(own) > 1])
     fill = ignore_label if ignore_label and 0 < ignore_label <= MAX_PNG_LABEL else 0
     annotations = [each for own in by_frame.values() for each in own]
     objects = identify_objects(annotations, reserved=fill, partial=partial)
@@ -90,15 +88,33 @@ def _read_annotation(
     return Annotation(idx, label, stored, _without_frame(label.file, frame))
 
 
+def _replace_corrected(frames: Sequence[Sequence[Annotation]]) -> None:
+    """Let a corrected output replace the other files of its frame, unless its series is a further object."""
+
+    def rank(each: Annotation) -> tuple[float, ...]:
+        return each.is_like_output, not each.is_binary, each.label.file.stat().st_mtime
+
+    ranked = [sorted(own, key=rank) for own in frames]
+    separate = {each.series for own in ranked if not _is_correction(own[-1], own[:-1]) for each in own}
+    for *others, last in ranked:
+        for other in others if last.series not in separate else ():
+            logger.warning("%s is taken for a correction, and replaces %s", last.label.file, other.label.file)
+            other.is_replaced = True
+
+
 def _is_correction(mask: Annotation, others: Sequence[Annotation]) -> bool:
-    """Return True if a mask is a corrected output of an annotated frame, and not one more of its objects."""
+    """Return True if a mask repeats the objects of other files. It then keeps their boundaries or area."""
     if not mask.is_like_output:
         return False
-    if all(mask.label.file.parent in other.label.file.parents for other in others):
-        return True
-    own, *rest = (np.ma.filled(each.stored.labels, 0) != 0 for each in (mask, *others))
+    own, *rest = (np.ma.filled(each.stored.labels != each.background, False) for each in (mask, *others))
     annotated = np.any(rest, axis=0)
-    return bool(2 * np.sum(own & annotated) > np.sum(own | annotated))
+    new, old = (find_boundaries(each, mode="inner") for each in (own, annotated))
+    overlaps = 2 * np.sum(own & annotated) > np.sum(own | annotated)
+    keeps_boundaries = 2 * np.sum(new & old) >= min(new.sum(), old.sum())
+    keeps_area = min(own.sum(), annotated.sum()) > _MIN_AREA_RATIO * max(own.sum(), annotated.sum())
+    if all(mask.label.file.parent in other.label.file.parents for other in others):  # in one source
+        return bool(keeps_boundaries or (overlaps and (keeps_area or not mask.is_binary)))
+    return bool(overlaps and (keeps_boundaries or keeps_area))
 
 
 def _draw_mask(annotations: Sequence[Annotation], objects: Objects) -> np.ndarray:

@@ -1,11 +1,14 @@
 """An object has the same label in all annotated frames, whatever their formats."""
 
 import logging
+import os
+import shutil
 from itertools import product
 from pathlib import Path
 
 import numpy as np
 import pytest
+from hypothesis import assume, example, given, settings, strategies as st
 from PIL import Image
 from skimage.data import astronaut
 
@@ -14,7 +17,7 @@ from lib.datasets.constraints import find_frame_labels
 from lib.inference.keyframes import read_keyframes
 from lib.pairing.sequences import name_frames
 from lib.runtime.errors import InputError
-from mask_formats import EDITORS, FOLDER, FORMATS, cut_out, save, write_labelme
+from mask_formats import COLORS, EDITORS, FOLDER, FORMATS, NAMES, cut_out, save, write_labelme, write_parts
 
 VIDEO = Path("clip.mp4")
 MASK = np.zeros((64, 96), np.uint8)
@@ -31,10 +34,10 @@ def only(*labels):
     return MASK * np.isin(MASK, labels)
 
 
-def read(places=(str(FOLDER),), n_frames=8, ignore_label=None, **options):
+def read(places=(str(FOLDER),), n_frames=8, ignore_label=None, video=VIDEO, **options):
     """Return the annotated frames as they are written."""
-    labels = find_frame_labels(places, VIDEO, n_frames)
-    keyframes = read_keyframes(labels, name_frames(VIDEO, n_frames), MASK.shape, ignore_label, **options)
+    labels = find_frame_labels(places, video, n_frames)
+    keyframes = read_keyframes(labels, name_frames(video, n_frames), MASK.shape, ignore_label, **options)
     return {idx: keyframes.to_image(mask) for idx, mask in keyframes.masks.items()}
 
 
@@ -94,6 +97,107 @@ def test_a_correction_replaces_the_annotation_of_its_frame(name, folder):
     edited.convert("RGB").save(folder / "00001.png")
     found = read(sorted({str(FOLDER), str(folder)}))[1]
     np.testing.assert_array_equal(found.convert("RGB"), edited.convert("RGB"))
+
+
+def make_palette(kind, mask, rng):
+    if kind == "scaled":
+        return np.linspace((0, 0, 90), (255, 255, 0), int(mask.max()) + 1).astype(np.uint8)
+    cyclic, random = np.vstack([COLORS[:1], *85 * [COLORS[1:]]]), rng.integers(0, 256, (256, 3), np.uint8)
+    return {"gray": None, "VOC": voc_colors(), "cyclic": cyclic, "random": random}[kind]
+
+
+def is_ambiguous(kind, frames):
+    """Return True if an editor could have made one of these label maps from an output.
+
+    - All gray values of a frame are the brightness of other objects, as 38 is for the red of object 1.
+    - A colormap is scaled per frame, and the palette of one frame has only colors of objects in other frames.
+    """
+    known = {0}.union(*frames)
+    if kind == "gray":
+        grays = {label: voc_colors()[label] @ (0.299, 0.587, 0.114) for label in known}
+        alike = {value for value, label in product(known, known) if abs(grays[label] - value) < 1}
+        return any(any(ids) and set(ids) <= alike for ids in frames)
+    return kind == "scaled" and any(0 < max(ids) < len(known) for ids in frames)
+
+
+@st.composite
+def ids_of_keyframes(draw):
+    """Draw the IDs of the three boxes in each keyframe. A box with the ID 0 is absent."""
+    ids = draw(st.lists(st.integers(1, 254), min_size=1, max_size=6, unique=True))
+    return draw(st.lists(st.tuples(*3 * [st.sampled_from([*ids, 0])]), min_size=2, max_size=4))
+
+
+@settings(max_examples=40, derandomize=True, deadline=None)
+@given(st.sampled_from(["gray", "VOC", "cyclic", "random", "scaled"]), ids_of_keyframes(), st.booleans())
+@example("gray", [(1, 2, 3), (37, 38, 39)], False)
+@example("cyclic", [(1, 2, 3), (4, 0, 8)], False)
+def test_annotated_pixels_return_unchanged(kind, frames, partial):
+    assume(not is_ambiguous(kind, frames))
+    shutil.rmtree(FOLDER, ignore_errors=True)
+    masks, rng = [np.uint8([0, *ids])[MASK] for ids in frames], np.random.default_rng(frames)
+    for idx, mask in enumerate(masks):
+        save(f"{idx:05}.png", mask, make_palette(kind, mask, rng))
+    np.testing.assert_array_equal(list(read(partial=partial).values()), masks)
+
+
+@pytest.mark.parametrize(
+    ("editor", "changes"), [("gray", "38 to 1, 75 to 2"), ("new palette", "0 to 1, 1 to 0")]
+)
+def test_a_translation_is_reported(editor, changes, caplog):
+    save("00001.png", only(1, 2), voc_colors())
+    EDITORS[editor](read()[1]).save(FOLDER / "00003.png")
+    np.testing.assert_array_equal(read()[3], only(1, 2))
+    assert f"00003.png has the colors of known objects, so it is translated: {changes}" in warnings_in(caplog)
+
+
+def test_the_path_identifies_the_mask_of_one_object():
+    for (idx, red), label in product([(0, 237), (2, 255)], (1, 2)):
+        save(f"{idx}_{NAMES[label]}.png", np.uint8([red, 0, 0]) * (label == MASK)[..., None])
+    assert [labels_in(each) for each in read().values()] == 2 * [[1, 2, 0, 0]]
+
+
+@pytest.mark.parametrize("idx", [0, 3])
+def test_two_sources_are_both_used(idx, caplog):
+    nucleus = np.zeros_like(MASK)
+    nucleus[9:23, 10:28] = 255
+    save("cell/00000.png", 255 * only(1))
+    save(f"nucleus/{idx:05}.png", nucleus)
+    found = read([f"{FOLDER}/cell", f"{FOLDER}/nucleus"], video=Path("cell.mp4"), partial=idx > 0)
+    assert (len(np.unique(list(found.values()))), warnings_in(caplog)) == (3, "")
+
+
+def test_the_newer_of_two_sources_with_the_same_objects_is_used(caplog):
+    edited = MASK * (np.arange(96) > 12)
+    save("drawn/00000.png", MASK)
+    save("corrected/00000.png", edited)
+    os.utime(FOLDER / "drawn/00000.png", (1e9, 1e9))
+    np.testing.assert_array_equal(read([f"{FOLDER}/drawn", f"{FOLDER}/corrected"])[0], edited)
+    assert f"replaces {FOLDER / 'drawn'}" in warnings_in(caplog)
+
+
+@pytest.mark.parametrize("partial", [False, True])
+def test_a_group_that_only_joins_parts_is_not_a_new_object(partial):
+    write_labelme(0, only(1, 3), lambda label: {"label": "dog", "group_id": 7 if label == 3 else None})
+    write_labelme(4, MASK, lambda label: {"label": "dog", "group_id": 7 if label == 3 else 0})
+    assert [labels_in(each) for each in read(partial=partial).values()] == [[1, 0, 2, 0], [1, 1, 2, 0]]
+
+
+@pytest.mark.parametrize("video", ["clip_02.mp4", "video1/clip.mp4", "IMG_0002.mov"])
+@pytest.mark.parametrize("folder", ["{label:03}", "cell_{label}", "{label:03}/masks"])
+def test_a_number_in_the_path_of_the_video_selects_no_object(video, folder):
+    write_parts(folder + "/{idx:05}.png")(0, MASK)
+    assert labels_in(read(video=Path(video))[0]) == [1, 2, 3, 0]
+
+
+@pytest.mark.parametrize(
+    ("video", "folder"),
+    [("clip_02", "clip_0{label}/001"), ("002", "00{label}"), ("02", "seq{label}"), ("clip_02", "0{label}")],
+)
+def test_the_annotations_of_other_videos_are_skipped(video, folder):
+    for name in ("clip_01.mp4", "clip_02.mp4"):
+        Path(name).touch()
+    write_parts(folder + "/{idx:05}.png")(0, MASK)
+    assert labels_in(read(video=Path(f"{video}.mp4"))[0]) == [0, 255, 0, 0]
 
 
 def test_previews_next_to_the_masks_are_skipped():
