@@ -1,12 +1,17 @@
 """A device for tests without a GPU: its tensors are in main memory, but do not mix with those of the CPU.
 
 So code that leaves a tensor on the wrong device fails here as on CUDA. The project treats it as a discrete
-GPU, so it takes the branches of CUDA: pinned memory, synchronization and the query for bfloat16. It needs
-PyTorch 2.9 or newer.
+GPU, so it takes the branches of CUDA: pinned memory, synchronization and the query for bfloat16. As on CUDA,
+a pickled tensor returns to the device, and a process that was forked after its first use cannot use it. It
+needs PyTorch 2.9 or newer.
 """
 
+import os
+import sys
+import traceback
 from collections import Counter
 from contextlib import nullcontext
+from functools import cache
 
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
@@ -43,6 +48,7 @@ class FarTensor(torch.Tensor):
 
     @staticmethod
     def __new__(cls, near):
+        _check_process()
         layout = {"dtype": near.dtype, "device": FAR, "layout": near.layout}
         if near.layout == torch.strided:
             layout |= {"strides": near.stride(), "storage_offset": near.storage_offset()}
@@ -54,16 +60,32 @@ class FarTensor(torch.Tensor):
         fetched["tolist"] += 1
         return self.near.tolist()
 
-    def __reduce_ex__(self, protocol):  # weight files hold the values
-        return self.near.__reduce_ex__(protocol)
+    def __reduce_ex__(self, protocol):
+        # Checkpoints hold only the values, because `map_location` cannot move this class.
+        if any(
+            frame.f_globals is vars(torch.serialization) for frame, _ in traceback.walk_stack(sys._getframe())
+        ):
+            return self.near.__reduce_ex__(protocol)
+        return FarTensor, (self.near,)
 
     @classmethod
     def __torch_dispatch__(cls, operation, types, args=(), kwargs=None):
         return _compute(operation, args, kwargs or {})
 
 
+@cache
+def _first_process():
+    return os.getpid()
+
+
+def _check_process():
+    if os.getpid() != _first_process():
+        raise RuntimeError("Cannot re-initialize the device in forked subprocess")
+
+
 def _compute(operation, args, kwargs):
     """Compute on the CPU; the result is on `FAR`, unless it is a copy to the CPU."""
+    _check_process()
     name = operation.overloadpacket.__name__
     tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
     is_mixed = any(tensor.ndim > 0 and not isinstance(tensor, FarTensor) for tensor in tensors)

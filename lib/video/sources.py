@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from torch import Tensor
 
 from lib.datasets.channels import find_frame_channels
 from lib.files.images import ImageReader, accept_image
@@ -42,7 +43,7 @@ def accept_video(frames: Any, value_range: ValueRange | None) -> Video:
     accept = partial(_accept_frame, value_range=value_range)  # Unlike a closure, this can be pickled.
     images: list[Any] = []
     if isinstance(frames, Array | Sequence):
-        images += list(frames)
+        images += [each.detach().cpu() if isinstance(each, Tensor) else each for each in frames]
     else:
         for image in map(accept, frames):
             images.append(deepcopy(image))  # An iterator may reuse its buffer.

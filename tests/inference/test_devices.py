@@ -3,12 +3,16 @@
 Where there is no GPU, a device stands for it that fails where tensors are on the wrong one; see `far_device`.
 """
 
+import pickle
+import sys
+
 import numpy as np
 import pytest
 import torch
 from PIL import Image
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader
 
 import inference_base_model
 from helpers import agreement, make_quadrants
@@ -183,3 +187,16 @@ def test_gpu_trains(data_on_device, gpu, bsds_root, tmp_path):
     )
     assert training.step == 3
     assert load_model(tmp_path / "log/best_model.pth").model.n_learned_features == 15
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
+def test_a_pickled_tensor_needs_its_gpu_which_a_forked_worker_cannot_use(gpu):
+    pickled = pickle.dumps(torch.ones(2, device=gpu))
+    assert pickle.loads(pickled).device.type == gpu.type
+    loader = DataLoader(
+        [pickled], None, collate_fn=pickle.loads, num_workers=1, multiprocessing_context="fork"
+    )
+    batches = iter(loader)
+    with pytest.raises(RuntimeError, match="forked subprocess"):
+        next(batches)
+    assert not list(batches)  # This ends the worker.
