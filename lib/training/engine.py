@@ -9,6 +9,7 @@ from torch import nn
 from torch.backends import cudnn
 from tqdm import tqdm
 
+from lib.runtime.errors import InputError
 from lib.runtime.notices import hides_progress
 from lib.runtime.ranks import data_parallel
 from lib.training.crops import Batch
@@ -37,7 +38,7 @@ def train(run: Training) -> None:
                 if is_validated or is_saved or is_new_stage or run.step % settings.log_interval == 0:
                     run.log()  # This raises if a loss is not finite, so broken weights are never validated.
                 if is_validated:
-                    run.validate()  # This also saves best_model.pth, if the score is the best so far.
+                    _validate(run)
                 if is_saved:
                     run.save_periodic()
                 if run.has_ended():
@@ -67,6 +68,16 @@ def _take_step(run: Training, compute_losses: nn.Module, batches: Mapping[str, B
     grad_norms = [task.update_weights(rate) for task in tasks]
     update_average(run.segmenter.model, model, run.step + 1, recipe.ema_decay)
     run.count_step({"loss": loss, **terms, "grad_norm": torch.stack(grad_norms).norm()})
+
+
+def _validate(run: Training) -> None:
+    """Validate, and save the best model. Diverged weights can give NaN here while the loss is finite."""
+    try:
+        run.validate()
+    except InputError as error:
+        if run.step > 0 and "NaN" in str(error):
+            error.add_note("if the run has diverged, lower `learning_rate`")
+        raise
 
 
 @contextmanager

@@ -111,6 +111,12 @@ def test_run_ends_when_the_score_no_longer_rises(train, tmp_path, caplog):
     assert chosen == [1, 1]
 
 
+def test_weights_that_diverge_before_a_validation_name_the_learning_rate(train):
+    with pytest.raises(InputError, match="NaN") as caught:
+        train(learning_rate=1e30, optimizer="adamw", test_interval=1)
+    assert "lower `learning_rate`" in caught.value.__notes__[-1]
+
+
 def test_loss_that_is_not_finite_ends_the_run(train, tmp_path):
     message = r"a loss before step .* is not finite: loss nan.*lower `learning_rate`"
     with pytest.raises(RunError, match=message):
