@@ -165,13 +165,14 @@ def frame_interval(positions: Sequence[float] | np.ndarray) -> float:
 
 
 def _join_date_and_time(names: Sequence[str]) -> Sequence[str]:
-    """Move any text between a date and a time to the front. Unlike a counter, a time has units or wraps."""
+    """Move any text between a date and a time to the front. Unlike a counter, a time wraps around."""
     found = [match for name in names if (match := _TEXT_BEFORE_TIME.search(name))]
     if len(found) < len(names) or all(match["time"].startswith("00") for match in found):
         return names
     last = sorted({int(match["time"].rstrip("h")[-2:]) for match in found})
     wraps = last[-1] + frame_interval(last) >= (60 if found[0]["minutes"] else 24)
-    if not wraps and not re.search("[h:]", found[0]["time"]):
+    is_evident = re.search(r"[h:]|(\d\d\D?){3}", found[0]["time"])  # It has units or seconds.
+    if not wraps and not is_evident:
         return names
     return [_TEXT_BEFORE_TIME.sub(r"\g<text>\g<date>_\g<time>", name, count=1) for name in names]
 

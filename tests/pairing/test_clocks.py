@@ -11,7 +11,7 @@ from lib.pairing.sequences import find_videos
 @pytest.mark.parametrize("text", ["d_", "_um_", " local time ", "_UTC", "_cam01_"])
 @pytest.mark.parametrize("clock", ["%Hh%Mm", "%H-%M", "%H%M", "%H.%M.%S"])
 def test_any_text_may_stand_between_the_date_and_the_time(text, clock):
-    times = [datetime(2025, 3, 14, 22, 8) + timedelta(minutes=10 * idx) for idx in range(30)]
+    times = [datetime(2025, 3, 14, 22, 8) + timedelta(minutes=10 * idx, seconds=idx % 2) for idx in range(30)]
     wells = [[Path(f"{well}_{time:%Yy%mm%d{text}{clock}}.png") for time in times] for well in ("A1", "A2")]
     assert [video.frames for video in find_videos(wells[0] + wells[1])] == wells
 
