@@ -2,9 +2,9 @@
 
 Stored values win: a gray or indexed label map keeps its values. They are translated, with a warning, only if
 all of them match the colors of known objects one to one, as in an output that an editor has saved with other
-values. An RGB map identifies its objects by their colors. A mask of one object is identified by its path
-alone, and a shape by its name. These are numbered in the order of the frames, so that an object that is added
-in a later frame changes no other label.
+values. An RGB map identifies its objects by their colors, and so does an indexed map whose background has
+moved to another index. A mask of one object is identified by its path alone, and a shape by its name. These
+are numbered in the order of the frames, so an object that is added in a later frame changes no other label.
 """
 
 import logging
@@ -128,7 +128,7 @@ class Objects:
             return {}
         matches = {}
         for label, color in (self.colors | ({0: 0} if 0 in annotation.values else {})).items():
-            gray = np.dot(to_rgb(color), _LUMA)
+            gray = np.dot(to_rgb(color), _LUMA).round(3)
             for value in {int(gray), round(gray)}.intersection(annotation.values):
                 if value == label or value not in self.colors:
                     matches[value] = label
