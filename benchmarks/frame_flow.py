@@ -4,22 +4,20 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
-import numpy as np
-
 from lib.checkpoints.weights import load_model
 from lib.files.images import read_image_shape
 from lib.files.videos import video_of_images
 from lib.optflow.sources import FlowOfFrame, FlowSettings, choose_flow_settings
+from lib.preprocessing.flow import FrameFlow
 
 
 def estimate_frame_flow(
     files: Sequence[Path], idx: int, weights: Path | str, shape: tuple[int, int] | None = None
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return the forward and backward flow (dx, dy) of a frame for a model, optionally at a size (H, W)."""
+) -> FrameFlow:
+    """Return the flow and the neighbors of a frame for a model, optionally at a size (H, W)."""
     video = video_of_images(str(files[idx]), files[max(0, idx - 1) : idx + 2], frame_shape=shape)
     source = FlowOfFrame(video, min(idx, 1), [], settings=_load_settings(weights), neighborhood=video)
-    flow = source.read(shape or read_image_shape(files[idx]))
-    return flow[..., [1, 0]], flow[..., [3, 2]]
+    return source.read(shape or read_image_shape(files[idx]))
 
 
 @cache

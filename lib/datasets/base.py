@@ -19,11 +19,13 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from lib.datasets.channels import ChannelFiles
-from lib.files.images import DEFAULT_READER, read_image_shape
+from lib.files.images import DEFAULT_READER, accept_image, read_image_shape
 from lib.optflow.sources import FlowOfFrame, FlowOfImage
+from lib.preprocessing.flow import FrameFlow
+from lib.preprocessing.image import NO_NEIGHBORS, Neighbors
 from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import scale_image
-from lib.runtime.defaults import HOLD_OUT_EVERY, VOID
+from lib.preprocessing.scaling import scale_image, scale_like, show_image
+from lib.runtime.defaults import HOLD_OUT_EVERY, N_FLOW_CHANNELS, VOID
 from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
@@ -53,6 +55,14 @@ class SegmentedImage(NamedTuple):
     # flip and scale them with the image.
     n_vector_channels: int = 0
     is_scaled: bool = False  # True if `image_rgb` is already the result of `scale_image`; see `check_image`
+    neighbors: Neighbors[np.ndarray] = NO_NEIGHBORS  # the frames that the flow leads to, like `image_rgb`
+
+    @property
+    def channel_inputs(self) -> dict[str, Any]:
+        """The extra channels as the `flow` or the `extra` argument of a `Segmenter`."""
+        if self.extra is not None and self.n_vector_channels == self.extra.shape[-1] == N_FLOW_CHANNELS:
+            return {"flow": FrameFlow(self.extra, self.neighbors.map(accept_image))}
+        return {"extra": self.extra}
 
 
 class FileDataset(Dataset[SegmentedImage]):
@@ -143,10 +153,11 @@ class FileDataset(Dataset[SegmentedImage]):
         image = self.read(self.image_files[idx], self.label_files[idx])
         if not self.extras:
             return image
-        extra = self.extras[idx]
-        return image._replace(
-            extra=extra.read(image.image_rgb.shape[:2]), n_vector_channels=extra.n_vector_channels
-        )
+        extra = self.extras[idx].read(image.image_rgb.shape[:2])
+        if not isinstance(extra, FrameFlow):
+            return image._replace(extra=extra)
+        neighbors = extra.neighbors.map(show_image)
+        return image._replace(extra=extra.channels, n_vector_channels=N_FLOW_CHANNELS, neighbors=neighbors)
 
 
 def hold_out(
@@ -274,9 +285,18 @@ def check_image(image: SegmentedImage) -> SegmentedImage:
         if np.isinf(extra).any():  # NaN is allowed, because it marks a missing measurement.
             raise InputError(f"{name}: the extra channels contain infinite values; replace them with NaN")
     annotations = [labels.astype(np.int32, copy=False) for labels in image.annotations]
+    neighbors = Neighbors(*image.neighbors)
+    if any(each is not None and (each.shape, each.dtype) != (pixels.shape, np.uint8) for each in neighbors):
+        raise InputError(f"{name}: the neighbors must be uint8 of shape {pixels.shape}, like the image")
     if not image.is_scaled:
-        pixels = scale_image(RawImage(pixels, white=255, name=name))
-    return image._replace(name=name, image_rgb=pixels, annotations=annotations, extra=extra, is_scaled=True)
+        raw = RawImage(pixels, white=255, name=name)
+        pixels, neighbors = (
+            scale_image(raw),
+            neighbors.map(lambda frame: scale_like(raw, accept_image(frame))),
+        )
+    return image._replace(
+        name=name, image_rgb=pixels, annotations=annotations, extra=extra, is_scaled=True, neighbors=neighbors
+    )
 
 
 def printable_name(name: str) -> str:

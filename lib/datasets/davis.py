@@ -10,6 +10,7 @@ from lib.annotations.label_maps import cast_labels, read_label_map
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.text import read_lines
+from lib.files.videos import video_of_images
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
 from lib.optflow.sources import FlowOfFrame, FlowSettings
 from lib.pairing.listing import list_folders, list_visible
@@ -211,7 +212,10 @@ def _flows_of_video(archive: FlowArchive, frames: list[Path], shape: tuple[int, 
         raise InputError(f"{archive.path} has flow for {archive.n_frames} frames; expected {len(frames)}")
     original = None if archive.frame_shape == shape else read_image_shape(frames[0])
     settings = FlowSettings(preset="")  # Stored flow is not estimated.
-    flows = [FlowOfFrame(archive, idx, archive.files, settings, original) for idx in range(len(frames))]
+    flows = []
+    for idx, frame in enumerate(frames):
+        neighborhood = video_of_images(str(frame), frames[max(0, idx - 1) : idx + 2])
+        flows.append(FlowOfFrame(archive, idx, archive.files, settings, original, neighborhood))
     if original is not None:
         flows[0].read(shape)  # Flow that does not fit is reported now, not in the middle of a run.
     return flows

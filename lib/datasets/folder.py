@@ -169,7 +169,7 @@ class FolderDataset(FileDataset):
         picture, name = inputs.to_picture(), self.names[image_file]
         annotations = read_labels(self.labels[image_file], picture.shape, image_file, self.decision)
         values = inputs.flow.channels if isinstance(inputs.flow, FrameFlow) else inputs.extra
-        image = SegmentedImage(name, picture.array, annotations, is_scaled=True)
+        image = SegmentedImage(name, picture.array, annotations, is_scaled=True, neighbors=picture.neighbors)
         if values is not None:
             image = image._replace(extra=inputs.blank(values), n_vector_channels=extra.n_vector_channels)
         image = check_image(image)

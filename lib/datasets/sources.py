@@ -11,7 +11,7 @@ from lib.datasets.channels import ChannelFiles
 from lib.datasets.constraints import read_focus, read_inside, read_objects
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
 from lib.files.values import read_bands
-from lib.preprocessing.flow import channel_inputs
+from lib.preprocessing.flow import FrameFlow
 from lib.preprocessing.holes import warn_of_holes
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.points import check_points
@@ -66,7 +66,7 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     channels = {"extra": extra}
     if extra is not None and not isinstance(extra, np.ndarray):
         values = extra.read(image.shape) if window is None else extra.read_window(window)
-        channels = channel_inputs(values, extra.n_vector_channels)
+        channels = {"flow" if isinstance(values, FrameFlow) else "extra": values}
     inputs = Inputs(
         image, mask, **channels, within=within, focus=focus, value_range=reader.value_range, bands=bands
     )

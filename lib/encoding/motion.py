@@ -46,6 +46,8 @@ class Motion(NamedTuple):
     factor: int  # side of a cell, in pixels
     reliability: float  # weight without training: 1 on a rigid background, down to 0 under parallax
     is_still: bool  # True if nothing moves relative to the camera
+    camera: np.ndarray  # (h, w, 4): the flow of the background, in cells
+    relative: np.ndarray  # (h, w, 4): the rest of the flow, in cells
 
     @property
     def has_objects(self) -> bool:
@@ -78,23 +80,29 @@ def describe_flow(flow: np.ndarray, fit: CameraFit = DEFAULT_FIT) -> Motion:
     factor = max(1, round(math.sqrt(flow[..., 0].size / _N_CELLS)))
     coarse = average_blocks(flow, factor) / factor
     forward, backward = coarse[..., :2], coarse[..., 2:]
-    if not (np.abs(forward) > 0).any():
+    if not has_motion(forward):
         forward[:] = -backward
-    elif not (np.abs(backward) > 0).any():
+    elif not has_motion(backward):
         backward[:] = -forward
-    vectors = remove_camera_motion(fill_holes(coarse), fit)
-    speeds = np.hypot(vectors[..., ::2], vectors[..., 1::2])
+    coarse = fill_holes(coarse)
+    relative = remove_camera_motion(coarse, fit)
+    speeds = np.hypot(relative[..., ::2], relative[..., 1::2])
     slower = np.minimum(speeds[..., 0], speeds[..., 1])  # Occlusions spoil one direction at a time.
     median, fastest = np.percentile(slower, (50, 98)).tolist()
     unit = max(fastest, _MIN_SPEED)
     # Long vectors are shortened along their direction, so that rotating the flow rotates the descriptors.
     lengths = np.arcsinh(speeds / unit)
-    vectors *= (lengths / np.maximum(speeds, 1e-12)).repeat(2, axis=2)
+    vectors = relative * (lengths / np.maximum(speeds, 1e-12)).repeat(2, axis=2)
     reliability = 1 / (1 + (math.asinh(median / unit) / _MAX_BACKGROUND_SPEED) ** 4)
     is_still = bool(slower.max() <= _STILL_SPEED)
     if is_still or reliability < _MIN_RELIABILITY:
         reliability = 0.0
-    return Motion(vectors, lengths, factor, reliability, is_still)
+    return Motion(vectors, lengths, factor, reliability, is_still, coarse - relative, relative)
+
+
+def has_motion(flow: np.ndarray) -> bool:
+    """Return False if one direction of the flow, (H, W, 2), is zero or unknown everywhere."""
+    return any((np.abs(row) > 0).any() for row in flow)  # The first row usually decides.
 
 
 def remove_camera_motion(flow: np.ndarray, fit: CameraFit = DEFAULT_FIT) -> np.ndarray:

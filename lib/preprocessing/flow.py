@@ -6,11 +6,12 @@ one, and the flow to the previous one. Only the public entry accepts (dx, dy), o
 
 import logging
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
-from lib.preprocessing.image import Array, as_array
+from lib.preprocessing.image import NO_NEIGHBORS, Array, Neighbors, as_array
+from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.resampling import channels_last, fit_flow
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.errors import InputError, size_text
@@ -24,19 +25,17 @@ _MIN_COARSE_RATIO = 3  # RAFT and its successors also return their flow at a qua
 
 @dataclass(frozen=True, eq=False)
 class FrameFlow:
-    """Marks a `flow` argument that has the internal layout already, and is not (dx, dy)."""
+    """The flow of a frame in the internal layout, with the frames that it leads to, as a `flow` argument."""
 
     channels: np.ndarray  # (H, W, 4)
+    neighbors: Neighbors[RawImage] = NO_NEIGHBORS  # of the size of the frame, before they are scaled
+
+    def __getitem__(self, window: tuple[slice, slice]) -> "FrameFlow":
+        """Return a view of a part of the frame."""
+        return FrameFlow(self.channels[window], self.neighbors.map(lambda frame: frame[window]))
 
 
 Flow: TypeAlias = Array | tuple[Array | None, Array | None] | FrameFlow  # forward, or (forward, backward)
-
-
-def channel_inputs(channels: np.ndarray | None, n_vector_channels: int) -> dict[str, Any]:
-    """Return the channels of a dataset or a file as the `flow` or the `extra` argument of a `Segmenter`."""
-    if channels is not None and n_vector_channels == channels.shape[-1] == N_FLOW_CHANNELS:
-        return {"flow": FrameFlow(channels)}
-    return {"extra": channels}
 
 
 def check_flow(flow: Flow, shape: tuple[int, int]) -> np.ndarray:

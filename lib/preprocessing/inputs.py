@@ -12,12 +12,12 @@ from functools import cached_property
 
 import numpy as np
 
-from lib.preprocessing.flow import Flow
-from lib.preprocessing.image import Array, Focus, Picture, as_array, drop_leading_axes
+from lib.preprocessing.flow import Flow, FrameFlow
+from lib.preprocessing.image import NO_NEIGHBORS, Array, Focus, Picture, as_array, drop_leading_axes
 from lib.preprocessing.masks import fill_invalid
 from lib.preprocessing.points import check_points
 from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import ValueRange, scale_image, show_image
+from lib.preprocessing.scaling import ValueRange, scale_image, scale_like, show_image
 from lib.runtime.errors import InputError
 
 
@@ -61,9 +61,20 @@ class Inputs:
         focus, points = (None, None) if self.focus is None else _check_focus(self.focus, image.colors)
         scaled = scale_image(image, self.inside, self.value_range)
         shown = show_image(image) if image.is_displayable and self.value_range is None else scaled
+        adjacent = self.flow.neighbors if isinstance(self.flow, FrameFlow) else NO_NEIGHBORS
+        neighbors = adjacent.map(lambda frame: scale_like(image, frame, self.inside, self.value_range))
         if hides_outside:
             scaled = fill_invalid(scaled, self.inside)
-        return Picture(scaled, mask=self.inside, within=within, focus=focus, points=points, shown=shown)
+            neighbors = neighbors.map(lambda frame: fill_invalid(frame, self.inside))
+        return Picture(
+            scaled,
+            mask=self.inside,
+            within=within,
+            focus=focus,
+            points=points,
+            shown=shown,
+            neighbors=neighbors,
+        )
 
 
 def _check_map(name: str, values: Array, image: np.ndarray) -> np.ndarray:

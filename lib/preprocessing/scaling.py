@@ -7,6 +7,7 @@ white. Images, videos, datasets and tiles all get their values from `scale_image
 import logging
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -70,6 +71,15 @@ def scale_image(
     ranges = [_choose_range(image, each) for each in contrast]
     _report_ranges(image, contrast, ranges)
     return _map_values(image, ranges)
+
+
+def scale_like(
+    image: RawImage, other: RawImage, mask: np.ndarray | None = None, value_range: ValueRange | None = None
+) -> np.ndarray:
+    """Map another frame of a video to uint8 as `scale_image` maps `image`, so that their colors compare."""
+    if other.white == image.white:  # Otherwise, their values have different units.
+        other = replace(other, contrast=image.contrast or measure_contrast(image, mask))
+    return to_uint8(scale_image(other, mask, value_range))
 
 
 def show_image(image: RawImage, value_range: ValueRange | None = None) -> np.ndarray:

@@ -4,6 +4,7 @@ Positions in this module are (x, y), and displacements are (dx, dy).
 """
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 import cv2
@@ -95,18 +96,23 @@ def measure_side(sprite: Clip) -> float:
 
 
 def draw_motion(
-    shape: tuple[int, ...], center: np.ndarray, deformation: float, rng: np.random.Generator
+    shape: tuple[int, ...],
+    center: np.ndarray,
+    deformation: float,
+    rng: np.random.Generator,
+    max_knots: int = 14,
 ) -> np.ndarray:
-    """Return an affine displacement (H, W, 2) of about one pixel, plus a smooth `deformation`."""
-    n_knots = int(rng.integers(4, 14))
+    """Return an affine displacement (H, W, 2) of about one pixel, plus a `deformation` between knots."""
+    n_knots = int(rng.integers(4, max_knots))
     knots = rng.normal(scale=deformation, size=(n_knots, n_knots, 2)).astype(np.float32)
     linear, shift = rng.normal(size=(2, 2)) / 200, rng.normal(size=2)
     affine = cv2.transform(positions(shape), np.column_stack([linear, shift - linear @ center]))
     return affine + cv2.resize(knots, shape[::-1], interpolation=cv2.INTER_CUBIC)
 
 
+@lru_cache(maxsize=1)
 def positions(shape: tuple[int, ...]) -> np.ndarray:
-    """Return the (x, y) coordinates of all pixels, (H, W, 2) float32."""
+    """Return the (x, y) coordinates of all pixels, (H, W, 2) float32. Callers share the array."""
     y, x = np.indices(shape, np.float32)
     return np.dstack([x, y])
 

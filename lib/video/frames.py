@@ -26,6 +26,7 @@ from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.sources import FlowSettings
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
+from lib.preprocessing.image import Neighbors
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.raw_image import RawImage
@@ -53,7 +54,7 @@ class Frame(NamedTuple):
     """A frame with the inputs of `Segmenter.prepare` and of `Tracker.track`."""
 
     inputs: Inputs  # Its flow is set last, when the neighboring frames are known.
-    flow: np.ndarray | None = None  # (H, W, 4), for the model; see `FlowArchive.read_frame`
+    flow: FrameFlow | None = None  # for the model
     # For the tracker: the flow of the previous frame and of this one, before `drop_invalid_directions`.
     flow_pair: tuple[np.ndarray, np.ndarray] | None = None
     starts_shot: bool = False  # True if the frame follows a shot change
@@ -121,7 +122,7 @@ def read_frames(
     if flow_settings is None:
         return map(Frame, inputs)
     frames = _add_flow(video, inputs, files.flow, flow_settings, mapper)
-    return _drop_invalid_flow(frames) if flow_settings.drops_invalid else frames
+    return _add_neighbors(frames) if flow_settings.drops_invalid else frames
 
 
 def _map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
@@ -173,7 +174,7 @@ def _add_flow(
     previous_rgb = previous_flow = None
     for flow in flows:
         inputs, image_rgb = waiting.popleft()
-        frame = Frame(inputs, flow)
+        frame = Frame(inputs, FrameFlow(flow))
         if previous_rgb is not None and previous_flow is not None:
             forward, backward = previous_flow[..., :2], flow[..., 2:]
             starts_shot = not settings.single_shot and is_shot_change(
@@ -184,14 +185,19 @@ def _add_flow(
         previous_rgb, previous_flow = image_rgb, flow
 
 
-def _drop_invalid_flow(frames: Iterable[Frame]) -> Iterator[Frame]:
-    """Apply `drop_invalid_directions` to each frame, which reads one frame ahead."""
+def _add_neighbors(frames: Iterable[Frame]) -> Iterator[Frame]:
+    """Give each flow its neighbors, and apply `drop_invalid_directions`. This reads one frame ahead."""
+    previous = None
     for frame, following in pairwise(chain(frames, [None])):
         assert frame is not None
         assert frame.flow is not None
         ends_shot = following is not None and following.starts_shot
-        flow = drop_invalid_directions(frame.flow, starts_shot=frame.starts_shot, ends_shot=ends_shot)
-        yield frame._replace(flow=flow)
+        flow = drop_invalid_directions(
+            frame.flow.channels, starts_shot=frame.starts_shot, ends_shot=ends_shot
+        )
+        neighbors = Neighbors(previous, None if following is None else following.inputs.image)
+        yield frame._replace(flow=FrameFlow(flow, neighbors))
+        previous = frame.inputs.image
 
 
 def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Frame]:
@@ -199,7 +205,7 @@ def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Fr
     shot = VideoContrast()
     for frame in frames:
         shot = VideoContrast() if frame.starts_shot else shot
-        flow = FrameFlow(frame.flow) if is_guided and frame.flow is not None else None
+        flow = frame.flow if is_guided else None
         yield frame._replace(inputs=replace(frame.inputs, image=shot.update(frame.inputs.image), flow=flow))
 
 

@@ -23,7 +23,7 @@ from lib.postprocessing.connectivity import OUTSIDE
 from lib.postprocessing.region_graph import RegionGraph
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import Flow, FrameFlow, check_flow
-from lib.preprocessing.image import Array, Focus
+from lib.preprocessing.image import Array, Focus, Neighbors
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.raw_image import RawImage
@@ -109,7 +109,7 @@ class Tracker:
         self._segmenter, self._n_spixels = segmenter, counts[-1]
         self._levels = [Tracks(count, segmenter.model.position_channels) for count in counts]
         self._plain_result: TrackedFrame | None  # of the previous frame, if that was the only input
-        self._previous_raw: RawImage | None  # only of frames with more than 8 bits
+        self._previous_raw: RawImage | None
         self._contrast: VideoContrast
         self.reset()
 
@@ -135,7 +135,7 @@ class Tracker:
             Optical flow (dx, dy) in pixels from the previous frame to this one, as `estimate_flow(previous,
             frame)` returns it. In a pair, the second array leads back to the previous frame, which reveals
             occlusions. Either may be None. Default: both directions are estimated, which needs OpenCV. A flow
-            model takes the same flow as input, so it does not wait for the next frame.
+            model takes this flow and the previous frame as input, so it does not wait for the next frame.
         extra : ndarray or Tensor, shape (H, W) or (H, W, C), optional
             Depth or other channels, as for `Segmenter`. A frame without them gets RGB superpixels.
         within, focus, value_range : optional
@@ -155,7 +155,8 @@ class Tracker:
         """
         image = self._contrast.update(accept_image(frame, value_range, name="the frame"))
         image_rgb, previous = to_uint8(show_image(image, value_range)), self._previous_rgb
-        if self._previous_raw is not None:  # Optical flow needs the same scaling in both frames.
+        if self._previous_raw is not None and not self._previous_raw.is_displayable:
+            # Optical flow needs the same scaling in both frames.
             previous = show_image(replace(self._previous_raw, contrast=image.contrast), value_range)
         is_plain = all(each is None for each in (flow, extra, within, focus))
         kept = self._plain_result if is_plain else None
@@ -173,12 +174,13 @@ class Tracker:
         inputs = Inputs(image, extra=extra, within=within, focus=focus, value_range=value_range)
         if reads_flow(self._segmenter.model, self._segmenter.scales):  # It assumes a constant velocity.
             backward = np.zeros((*image.shape, 2), np.float32) if step is None else step[..., 2:]
-            inputs = replace(inputs, flow=FrameFlow(np.concatenate([-backward, backward], axis=2)))
+            neighbors = Neighbors(previous=None if step is None else self._previous_raw)
+            inputs = replace(inputs, flow=FrameFlow(np.concatenate([-backward, backward], axis=2), neighbors))
         picture = self._segmenter.prepare(inputs)
         maps = self._segmenter.encode(picture, self._n_spixels)
         result = self._link(maps, self._segmenter.oversegment(maps, self._n_spixels), step, with_features)
         self._plain_result = result._replace(is_shot_change=False) if is_plain else None
-        self._previous_raw = None if image.is_displayable else deepcopy(image)
+        self._previous_raw = deepcopy(image)
         return result._replace(is_shot_change=True) if step is None and previous is not None else result
 
     def reset(self) -> None:

@@ -1,0 +1,70 @@
+"""Train the control of `fast_flow`, which shows how much of its gain comes from learning the objects.
+
+The control is the same fusion network without any input of motion. It trains with the same recipe, on the
+same DAVIS videos and the same pasted objects. Scenes whose objects differ from the background only by their
+motion would be label noise to it, so real frames replace them.
+
+    python -m benchmarks.train_control --davis_root DAVIS2016 --bsds_root BSR --out_dir log_control
+"""
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+
+import lib
+from lib import cli
+from lib.cli.types import existing_dir, positive_int
+from lib.datasets.davis import DAVISDataset
+from lib.training import Recipe, run_training
+from train_optflow_composite_model import RECIPES
+
+
+def main(argv: Sequence[str] | None = None) -> lib.Training:
+    """Train the control, and write its last weights to best_model.pth."""
+    args, preset = build_parser().parse_args(argv), RECIPES["cpu"]
+    recipe = Recipe(
+        n_steps=args.train_iter,
+        crop_size=preset["crop_size"],
+        batch_size=preset["batchsize"],
+        learning_rate=preset["lr"],
+        warmup_share=preset["warmup_share"],
+    )
+    torch.manual_seed(recipe.seed)
+    flow_model = lib.load_model("fast_flow").model
+    names = "n_extra_features", "embedding_weight", "boundary_weight"
+    start = lib.build_adapted_model(
+        lib.load_model("fast"), **{name: getattr(flow_model, name) for name in names}
+    )
+    return run_training(
+        start.model,
+        start.scales,
+        recipe,
+        train_set=DAVISDataset(args.davis_root, args.davis_train_split),
+        still_images=lib.BSDSDataset(args.bsds_root, "train", "val"),
+        validation_sets={},
+        score="",
+        device=torch.device("cpu"),
+        merging=start.merging,
+        out_dir=args.out_dir,
+        n_workers=preset["nworkers"],
+    )
+
+
+def build_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--davis_root", type=existing_dir, required=True, help="folder that contains DAVIS/")
+    parser.add_argument("--davis_train_split", default="train", help="split, or list of training videos")
+    parser.add_argument("--bsds_root", type=existing_dir, required=True, help="folder that contains BSDS500/")
+    parser.add_argument("--out_dir", type=Path, required=True, help="folder for the log and the checkpoints")
+    parser.add_argument(
+        "--train_iter", type=positive_int, default=RECIPES["cpu"]["train_iter"], help="number of steps"
+    )
+    return parser
+
+
+if __name__ == "__main__":
+    cli.run(main)

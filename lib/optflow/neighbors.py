@@ -1,0 +1,59 @@
+"""Turn the `neighbors` that a caller passes with a frame into the record of its flow."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from lib.files.images import accept_image
+from lib.files.videos import Video
+from lib.optflow.shot_changes import is_shot_change
+from lib.optflow.sources import FlowOfFrame, choose_flow_settings
+from lib.preprocessing.flow import FrameFlow, check_flow
+from lib.preprocessing.image import Neighbors
+from lib.preprocessing.inputs import Inputs
+from lib.preprocessing.raw_image import RawImage
+from lib.preprocessing.scaling import scale_image, scale_like, to_uint8
+from lib.runtime.errors import InputError, size_text
+
+if TYPE_CHECKING:
+    from model import SuperpixelModel
+
+
+def accept_neighbors(inputs: Inputs, neighbors: Sequence[Any], model: "SuperpixelModel") -> FrameFlow:
+    """Return the flow of a frame with its neighbors. Missing flow is estimated as in the command."""
+    image, value_range = inputs.image, inputs.value_range
+    previous, following = adjacent = _check_neighbors(inputs, neighbors)
+    if inputs.flow is None:
+        frames = [each.without_holes() for each in (previous, image, following) if each is not None]
+        video = Video("the frames", np.arange(len(frames) + 1), frames.__iter__, value_range=value_range)
+        idx = 0 if previous is None else 1
+        return FlowOfFrame(video, idx, [], choose_flow_settings(model), neighborhood=video).read(image.shape)
+
+    channels = check_flow(inputs.flow, image.shape)
+    image_rgb = to_uint8(scale_image(image, inputs.inside, value_range))
+    for idx, flow in enumerate((channels[..., 2:], channels[..., :2])):
+        if (neighbor := adjacent[idx]) is not None:
+            pair = scale_like(image, neighbor, inputs.inside, value_range), image_rgb
+            # The flow of the neighbor is unknown, so the frames decide alone.
+            if is_shot_change(flow, flow, pair, is_inverted=True):
+                adjacent[idx] = None
+    return FrameFlow(channels, Neighbors(*adjacent))
+
+
+def _check_neighbors(inputs: Inputs, neighbors: Sequence[Any]) -> list[RawImage | None]:
+    """Validate the previous and the following frame like the image."""
+    if not isinstance(neighbors, tuple | list) or len(neighbors) != 2:
+        text = "must be a pair (previous, following); pass None for a frame that does not exist"
+        raise InputError(text, parameter="neighbors")
+    accepted = []
+    for name, frame in zip(("the previous frame", "the following frame"), neighbors, strict=True):
+        if frame is not None:
+            # The size is checked first, because the check of the values needs a mask that fits.
+            shape = accept_image(frame, (0, 1), name=name).shape
+            if shape != inputs.image.shape:
+                found = f"{size_text(inputs.image.shape)}, but {name} is {size_text(shape)}"
+                raise InputError(f"must have the size of the image, {found}", parameter="neighbors")
+            frame = accept_image(frame, inputs.value_range, inputs.mask, name=name)
+        accepted.append(frame)
+    return accepted
