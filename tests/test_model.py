@@ -6,9 +6,10 @@ import torch.nn.functional as F
 from skimage.color import rgb2lab
 
 from lib.encoding.strips import measure_overlap
+from lib.networks.layers import ConvBlock, without_position
 from lib.preprocessing.network_input import InputScales, Window, model_input, pixel_positions, rgb_to_lab
 from lib.runtime.defaults import PADDING_MODES
-from model import CompositeSSNModel, ConvBlock, FeatureExtractor, SSNModel, SSNPix, without_position
+from model import CompositeSSNModel, FeatureExtractor, SSNModel, SSNPix
 
 
 def published_shapes(extractor, n_in, n_mid, n_out):

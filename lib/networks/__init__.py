@@ -8,9 +8,8 @@ from lib.runtime.importing import import_from_clone
 def find_added_files() -> list[Path]:
     """Return the files that a user has added to this folder."""
     folder = Path(__file__).resolve().parent
-    built_in = [
-        folder / f"{name}.py" for name in ("__init__", "detector", "fusion", "layers", "registry", "unet")
-    ]
+    names = "__init__", "detector", "feature_extractor", "fusion", "layers", "registry", "unet"
+    built_in = [folder / f"{name}.py" for name in names]
     return [file for file in folder.rglob("*.py") if file not in built_in]
 
 
