@@ -5,6 +5,7 @@ dissolve fragments instead of rims, and these composites also have their own enc
 """
 
 import math
+import warnings
 from typing import Any
 
 import numpy as np
@@ -24,14 +25,22 @@ from model import SuperpixelModel
 
 def select_earlier_stages(
     model: SuperpixelModel,
-) -> tuple[type[Planner], type[Encoder], type[Clustering], list[str]]:
-    """Return the classes of the stages of an earlier model, and the `EARLIER_SETTINGS` that they ignore."""
-    planner, encoder, read = Planner, Encoder, [*FRAGMENT_SETTINGS]
+) -> tuple[type[Planner], type[Encoder], type[Clustering]] | None:
+    """Return the classes of the stages of an earlier model, or None for a current one.
+
+    Warns if a program has changed one of the `EARLIER_SETTINGS` that the stages of the model ignore.
+    """
+    planner, encoder, read = Planner, Encoder, []
     if model.pipeline.variant == "full_resolution":
-        planner, read = FullResolutionPlanner, [*read, "thin_width"]
+        planner, read = FullResolutionPlanner, [*FRAGMENT_SETTINGS, "thin_width"]
     if isinstance(model, CompositeSSNModel):
-        encoder, read = GatedEncoder, [*read, *GATE_SETTINGS]
-    return planner, encoder, FragmentClustering, [name for name in EARLIER_SETTINGS if name not in read]
+        encoder, read = GatedEncoder, [*read, *FRAGMENT_SETTINGS, *GATE_SETTINGS]
+    initial = model.initial_pipeline or model.pipeline
+    for name in EARLIER_SETTINGS:
+        if name not in read and getattr(model.pipeline, name) != getattr(initial, name):
+            text = "has no effect on this model; see trained_models/older_checkpoints.md"
+            warnings.warn(f"`pipeline.{name}` {text}", stacklevel=1)
+    return (planner, encoder, FragmentClustering) if read else None
 
 
 class FullResolutionPlanner(Planner):

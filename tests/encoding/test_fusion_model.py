@@ -180,3 +180,9 @@ def test_a_small_moving_object_survives_among_few_superpixels():
     cross[112:122, 100:130] = cross[102:132, 110:120] = True  # 0.6 % of the frame
     flow[cross] = 6, 2
     assert best_iou(load("fast_flow")(image, 4, flow=flow).labels, cross) > 0.5
+
+
+def test_segment_of_a_fusion_model_points_to_the_segmenter():
+    model, scales, *_ = lib.load_model("fast_flow")
+    with pytest.raises(lib.InputError, match="use `Segmenter"):
+        model.segment(torch.zeros(1, 3, 20, 31), 4, scales)
