@@ -1,6 +1,7 @@
 """Turn the `neighbors` that a caller passes with a frame into the record of its flow."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,7 +14,6 @@ from lib.preprocessing.flow import FrameFlow, check_flow
 from lib.preprocessing.image import Neighbors
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import scale_image, scale_like, to_uint8
 from lib.runtime.errors import InputError, size_text
 
 if TYPE_CHECKING:
@@ -31,13 +31,15 @@ def accept_neighbors(inputs: Inputs, neighbors: Sequence[Any], model: "Superpixe
         return FlowOfFrame(video, idx, [], choose_flow_settings(model), neighborhood=video).read(image.shape)
 
     channels = check_flow(inputs.flow, image.shape)
-    image_rgb = to_uint8(scale_image(image, inputs.inside, value_range))
+    picture = replace(inputs, flow=FrameFlow(channels, Neighbors(*adjacent))).to_picture(hides_outside=False)
+    inside = True if picture.mask is None else picture.mask[..., None]
     for idx, flow in enumerate((channels[..., 2:], channels[..., :2])):
-        if (neighbor := adjacent[idx]) is not None:
-            pair = scale_like(image, neighbor, inputs.inside, value_range), image_rgb
-            # The flow of the neighbor is unknown, so the frames decide alone.
-            if is_shot_change(flow, flow, pair, is_inverted=True):
-                adjacent[idx] = None
+        neighbor = picture.neighbors[idx]
+        # The flow of the neighbor is unknown, so the frames decide alone.
+        if neighbor is not None and is_shot_change(
+            flow, flow, (inside * neighbor, inside * picture.rgb), is_inverted=True
+        ):
+            adjacent[idx] = None
     return FrameFlow(channels, Neighbors(*adjacent))
 
 

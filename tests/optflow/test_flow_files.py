@@ -83,7 +83,7 @@ def test_layouts_of_folders(tmp_path, frames, caplog, suffix, forward, backward,
     for flow in (
         import_flow(*given).read_frame(1),
         open_video_flow(settings, open_video(frames[0].parent)).read_frame(1),
-        flows_of_images(frames, settings)[1].read(SHAPE),
+        flows_of_images(frames, settings)[1].read(SHAPE).channels,
     ):
         assert (flow == expected).all()
     assert all("by position" in message for message in caplog.messages)
@@ -99,7 +99,9 @@ def test_one_file_for_one_image(tmp_path, frames, stored, factor):
     )
     for files, expected in (([forward], [1, 3, -1, -3]), ([forward, backward], [1, 3, 0, -2])):
         (flow,) = flows_of_images(frames[:1], FlowSettings("medium", files))
-        np.testing.assert_allclose(flow.read(SHAPE), np.full((*SHAPE, 4), factor * np.array(expected)))
+        np.testing.assert_allclose(
+            flow.read(SHAPE).channels, np.full((*SHAPE, 4), factor * np.array(expected))
+        )
     with pytest.raises(InputError, match=r"f\.flo is \d+x\d+, but the image is .*; rotate it like the image"):
         flow.read(stored[::-1])
     with pytest.raises(InputError, match="is the flow of one image; give a folder"):
@@ -120,7 +122,9 @@ def read_speeds(frames, *folders, as_file=False):
     settings, video = FlowSettings("medium", folders), open_video(frames[0].parent)
     stored = open_video_flow(settings, replace(video, files=()) if as_file else video)
     speeds = [stored.read_frame(idx)[20, 30, 1::2].tolist() for idx in range(len(frames))]
-    assert speeds == [flow.read(SHAPE)[20, 30, 1::2].tolist() for flow in flows_of_images(frames, settings)]
+    assert speeds == [
+        flow.read(SHAPE).channels[20, 30, 1::2].tolist() for flow in flows_of_images(frames, settings)
+    ]
     return speeds
 
 
@@ -170,7 +174,7 @@ def test_unrelated_images_use_only_their_own_flow(tmp_path):
     for idx in range(3):
         write_flow(tmp_path / f"flow/{idx}.flo", 0, 3 + idx)
     flows = flows_of_images(images, FlowSettings("medium", [tmp_path / "flow"]))
-    assert [flow.read(SHAPE)[20, 30, 1::2].tolist() for flow in flows] == [[3, -3], [4, -4], [5, -5]]
+    assert [flow.read(SHAPE).channels[20, 30, 1::2].tolist() for flow in flows] == [[3, -3], [4, -4], [5, -5]]
 
 
 def test_flow_of_a_shorter_video_is_rejected(tmp_path):

@@ -160,7 +160,7 @@ def test_flow_of_single_images(clip, tmp_path):
     flows = flows_of_images(images, FlowSettings("medium"))
     for flow, has_next, has_last in zip(flows, (1, 0, 1), (1, 1, 0), strict=True):
         expected = [*has_next * MOTION, *-has_last * MOTION]
-        assert np.abs(flow.read((210, 260))[INSIDE] - expected).max() < 0.5
+        assert np.abs(flow.read((210, 260)).channels[INSIDE] - expected).max() < 0.5
     path = write_archive(tmp_path / "optflow_gma_clip.h5", np.zeros((2, 11, 210, 260, 2), np.float16))
     (flow,) = flows_of_images([clip[11]], FlowSettings("medium", [tmp_path]))
     assert str(flow) == f"{path}, frame 11: flow to the previous frame only, as this is the last frame"
@@ -182,9 +182,11 @@ def test_shot_changes_and_repeated_frames_give_no_flow(tmp_path):
     frames = list(read_frames(video, video.read_raw(), FrameFiles(), settings))
     expected = [(3, 0), (0, -3), (3, 0), (0, -3), (-2, 0), (0, 2)]
     for frame, of_image, speeds in zip(frames, flows_of_images(files, settings), expected, strict=True):
-        np.testing.assert_array_equal(of_image.read((90, 120)), frame.flow)
-        np.testing.assert_allclose(np.median(frame.flow[..., 1::2], axis=(0, 1)), speeds, atol=0.1)
-        assert [frame.flow[..., :2].any(), frame.flow[..., 2:].any()] == [speed != 0 for speed in speeds]
+        np.testing.assert_array_equal(of_image.read((90, 120)).channels, frame.flow.channels)
+        np.testing.assert_allclose(np.median(frame.flow.channels[..., 1::2], axis=(0, 1)), speeds, atol=0.1)
+        assert [frame.flow.channels[..., :2].any(), frame.flow.channels[..., 2:].any()] == [
+            speed != 0 for speed in speeds
+        ]
     assert frames[4].flow_pair[0][..., :2].any()  # The tracker still gets the flow across the shot change.
 
 
@@ -210,7 +212,7 @@ def test_equal_frames_without_data_in_places_have_no_flow(tmp_path):
         values[100, 100] = 4000 if idx == 1 else 1000
         write_geotiff(tmp_path / f"{idx}.tif", values, nodata=65535)
     for flow in flows_of_images(sorted(tmp_path.glob("*.tif")), FlowSettings("medium")):
-        assert np.abs(flow.read(values.shape[:2])).mean() < 0.01
+        assert np.abs(flow.read(values.shape[:2]).channels).mean() < 0.01
 
 
 def test_flow_of_tensors_and_batches(device):

@@ -72,4 +72,4 @@ def test_the_flow_is_that_of_inference(tmp_path, model):
     for idx, inferred in enumerate(lib.flows_of_images(files, settings)):
         sample = benchmark.read_frame("clip", files, idx, None, weights)
         shape = sample.image_rgb.shape[:2]
-        np.testing.assert_array_equal(check_flow(sample.flow, shape), inferred.read(shape))
+        np.testing.assert_array_equal(check_flow(sample.flow, shape), inferred.read(shape).channels)

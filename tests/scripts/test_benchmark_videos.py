@@ -82,7 +82,10 @@ def test_each_mask_lands_on_its_frame(write, tmp_path):
         image, is_object = draw(idx)
         assert np.abs(sample.image_rgb - image.astype(int)).mean() < 5
         np.testing.assert_array_equal(sample.gt_labels, np.where(is_object, foreground, background))
-        assert [not flow.any() for flow in sample.flow] == [idx == N_FRAMES - 1, idx == 0]
+        assert [not flow.any() for flow in np.dsplit(sample.flow.channels, 2)] == [
+            idx == N_FRAMES - 1,
+            idx == 0,
+        ]
 
 
 def test_a_wrong_source_is_named(tmp_path):

@@ -44,7 +44,7 @@ def test_a_variable_frame_rate_gives_the_flow_of_inference():
     video = lib.open_video(clip)
     inferred = list(read_frames(video, video.read_raw(), FrameFiles(), settings))
     for image, idx in zip(dataset, (0, 3, 5), strict=True):
-        np.testing.assert_array_equal(image.extra, inferred[idx].flow)
+        np.testing.assert_array_equal(image.extra, inferred[idx].flow.channels)
     assert np.median(dataset[1].extra, axis=(0, 1)) == pytest.approx([0, 2, 0, -2], abs=0.3)
 
 

@@ -373,6 +373,6 @@ def test_the_flow_of_davis_is_estimated(davis_root):
     assert run.tasks[0].still_images is None
     frame = run.data.train_set.image_files[0]
     (flow,) = lib.flows_of_images([frame], lib.choose_flow_settings(run.model))
-    np.testing.assert_array_equal(run.data.train_set[0].extra, flow.read((60, 92)))
+    np.testing.assert_array_equal(run.data.train_set[0].extra, flow.read((60, 92)).channels)
     results = evaluation.main([f"--davis_root={davis_root}", f"--davis_split={both}", "--nspix=8", *BRIEF])
     assert [row["images"] for row in results["DAVIS both.txt"]] == [4, 4, 4]

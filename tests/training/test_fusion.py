@@ -10,8 +10,10 @@ import torch
 import lib
 import train_optflow_composite_model
 from lib.losses import affinity_loss
+from lib.preprocessing.image import Neighbors
 from lib.training import Recipe, run_training, synthetic_motion
-from lib.training.fusion_crops import FusionCrops, augment_motion
+from lib.training.augmentation import augment_motion, disturb_frames
+from lib.training.fusion_crops import FusionCrops
 from lib.training.run_folder import read_log
 from scenes import make_scene, make_scenes
 
@@ -34,9 +36,13 @@ def build_crops(kind, scenes, still_images=None, **recipe):
 )
 def test_training_and_inference_give_the_network_the_same_input(kind, base):
     scene, (model, scales, *_) = make_scene(kind, (261, 303)), build(kind, base)
+    if kind == "flow":
+        scene = scene._replace(
+            neighbors=Neighbors(-4, 4).map(lambda dx: np.roll(scene.image_rgb, dx, axis=1))
+        )
     seen = []
     hook = model.fusion.register_forward_pre_hook(lambda _, inputs: seen.extend(inputs))
-    regions = lib.Segmenter(model, scales)(scene.image_rgb, 50, extra=scene.extra)
+    regions = lib.Segmenter(model, scales)(scene.image_rgb, 50, **scene.channel_inputs)
     hook.remove()
     crops = FusionCrops([scene], Recipe(), model=model, scales=scales)
     inputs, labels = crops.compute_inputs(scene, regions.reduced_by, 50, np.random.default_rng(0))
@@ -57,7 +63,7 @@ def test_the_labels_of_a_crop_lie_on_its_descriptors(kind):
         assert crop["features"].shape == (18, 96, 96)
         assert crop["resnet_16"].shape == (256, 6, 6)
         is_marked = crop["gt_labels"] == 1 if kind == "flow" else crop["contours"][0] > 0
-        strength, is_known = crop["descriptors"][4], crop["is_annotated"][0]  # the speed or the steps
+        strength, is_known = crop["descriptors"][-1], crop["is_annotated"][0]  # the speed or the steps
         assert not is_marked.any() or strength[is_marked].mean() > 5 * strength[~is_marked & is_known].mean()
 
 
@@ -137,7 +143,47 @@ def test_flow_examples_mix_real_frames_with_the_still_images():
     assert 2 < n_with_object < 14
 
 
-def test_the_outline_of_a_synthetic_object_moves_with_it(monkeypatch):
+@pytest.fixture
+def plain_scenes(monkeypatch):
+    """Switch off the holes, the bars, the compression and the noise of synthetic scenes."""
+    for name in ("_WITH_HOLES", "_WITH_BARS", "_COMPRESSED"):
+        monkeypatch.setattr(synthetic_motion, name, 0)
+    monkeypatch.setattr(synthetic_motion, "add_noise", lambda frame, *_: frame)
+
+
+@pytest.mark.parametrize("name", ["_WITH_HOLES", "_WITH_BARS"])
+def test_holes_and_bars_belong_to_the_background(plain_scenes, monkeypatch, name):
+    monkeypatch.setattr(synthetic_motion, name, 1)
+    scene = make_scene(shape=(160, 200))
+    moved = synthetic_motion.move_objects(scene.image_rgb, scene.annotations[0], np.random.default_rng(0))
+    is_red = np.abs(moved.image_rgb - np.array([250, 20, 20])).max(axis=2) < 60
+    is_removed = scene.annotations[0] > moved.annotations[0]
+    assert is_removed.sum() > 100
+    assert is_red[is_removed].mean() < 0.1
+    assert is_red[moved.annotations[0] == 1].mean() > 0.9
+
+
+def test_pasted_objects_have_their_own_labels_and_move():
+    black = make_scene(shape=(240, 320))
+    black = black._replace(image_rgb=0 * black.image_rgb)
+    white = black._replace(image_rgb=255 - black.image_rgb)
+    scene = synthetic_motion.paste_objects(None, black, lambda: white, np.random.default_rng(1))
+    labels, is_bright = scene.annotations[0], scene.image_rgb[..., 0] > 160
+    assert len(np.unique(labels)) > 3
+    assert np.mean(labels[is_bright] > 0) > 0.99
+    assert all(np.sum((frame[..., 0] > 160) != is_bright) > 50 for frame in scene.neighbors)
+
+
+def test_some_frames_flicker_are_compressed_or_lack_a_neighbor():
+    scene, rng = make_scene("flow", (20, 31)), np.random.default_rng(0)
+    scene = scene._replace(neighbors=Neighbors(scene.image_rgb, scene.image_rgb))
+    frames = [disturb_frames(scene, rng) for _ in range(100)]
+    assert 2 < sum(abs(each.neighbors.previous.mean() - each.image_rgb.mean()) > 2 for each in frames) < 30
+    assert 2 < sum((each.image_rgb != scene.image_rgb).any() for each in frames) < 30
+    assert 2 < sum(each.extra[..., :2].any() != each.extra[..., 2:].any() for each in frames) < 30
+
+
+def test_the_outline_of_a_synthetic_object_moves_with_it(plain_scenes, monkeypatch):
     """A white disk on black keeps its area only if its mask moves like its pixels."""
     disk = make_scene(shape=(160, 200)).annotations[0]
     image_rgb, frames = np.uint8(np.dstack(3 * [255 * disk])), []
@@ -153,7 +199,7 @@ def test_the_outline_of_a_synthetic_object_moves_with_it(monkeypatch):
     assert min((frame[..., 0] > 127).sum() for frame in frames) > 0.75 * disk.sum()
 
 
-def test_synthetic_flow_separates_the_moved_object():
+def test_synthetic_flow_separates_the_moved_object(plain_scenes):
     scene, contrasts, asymmetries = make_scene("flow", (160, 200)), [], []
     for seed in range(5):
         moved = synthetic_motion.move_objects(
