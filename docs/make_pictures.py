@@ -37,7 +37,6 @@ from lib.evaluation.methods import SLIC, Setting
 from lib.files.images import read_image, resize_image
 from lib.files.videos import open_video
 from lib.metrics import score_label_maps
-from lib.optflow.estimation import estimate_flow
 from lib.outputs.drawing import draw_boundaries, draw_flow, draw_names
 from lib.outputs.plots import save_figure
 from lib.runtime.defaults import (
@@ -111,9 +110,8 @@ def make_adaptation() -> None:
 def make_fusion() -> None:
     """Make `fusion.jpg`: a frame of the demo clip, and the two outputs of the fusion network."""
     previous, frame, following = (read_image(DEMO_DIR / f"clip/0000{idx}.jpg") for idx in range(3))
-    forward, backward = estimate_flow(frame, following), estimate_flow(frame, previous)
     segmenter = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)
-    maps = segmenter.encode(segmenter.prepare(frame, flow=(forward, backward)), N_SPIXELS)
+    maps = segmenter.encode(segmenter.prepare(frame, neighbors=(previous, following)), N_SPIXELS)
     boundaries = maps.extra_contours / segmenter.model.pipeline.max_extra_boundary
     flow_colors = draw_flow(maps.picture.flow)[: frame.shape[0], : frame.shape[1]]
     panels = {
@@ -164,11 +162,11 @@ def draw_flow_row(davis_root: Path) -> np.ndarray:
     files = sorted(davis_root.glob(f"DAVIS/JPEGImages/480p/{video}/*.jpg"))
     is_object = read_gray(davis_root / f"DAVIS/Annotations/480p/{video}/{name}.png") > 0
     sample = read_frame(video, files, int(name), is_object)
-    frame, (forward, backward) = sample.image_rgb, sample.flow
+    frame, flow = sample.image_rgb, sample.flow
     rgb = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS)(frame, N_SPIXELS)
-    guided = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)(frame, N_SPIXELS, flow=(forward, backward))
+    guided = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)(frame, N_SPIXELS, flow=flow)
     height, width = is_object.shape
-    flow_colors = draw_flow(np.concatenate([forward[..., ::-1], backward[..., ::-1]], axis=-1))
+    flow_colors = draw_flow(flow.channels)
     panels = {
         "DAVIS frame and optical flow": _with_inset(frame, flow_colors[:height, :width]),
         "Ours, RGB only (errors in red)": draw_errors(frame, rgb.labels, is_object),

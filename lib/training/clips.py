@@ -46,10 +46,8 @@ def paste(
     size, n_frames = np.array(clip.labels[0].shape[::-1]), len(clip.frames)
     scale = min(1.5, side / measure_side(sprite))
     shrink, flip, softness = min(scale, 1), rng.choice([-1, 1]), rng.uniform(0.5, 1.5)
-    zooms = np.exp(walk(rng, rng.choice([0.02, 0.07]), n_frames, 1) + walk(rng, 0.025, n_frames, 2)) * [
-        flip,
-        1,
-    ]
+    growth = walk(rng, rng.choice([0.02, 0.07]), n_frames, 1)
+    zooms = np.exp(growth + walk(rng, 0.025, n_frames, 2)) * [flip, 1]
     angles = rng.normal(0, rng.choice([0.2, 2])) + walk(rng, rng.choice([0.02, 0.06]), n_frames, 1)[:, 0]
     gains = np.exp(rng.normal(0, 0.06, 3) + walk(rng, rng.choice([0, 0.03]), n_frames, 3))
     centers, order = find_centers(sprite.labels), np.arange(n_frames)[:: rng.choice([-1, 1])]
