@@ -2,13 +2,10 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from lib.annotations.labels import Label
-from lib.datasets.channels import ChannelFiles
-from lib.datasets.constraints import read_focus, read_inside, read_objects
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
 from lib.files.values import read_bands
 from lib.preprocessing.flow import FrameFlow
@@ -18,6 +15,10 @@ from lib.preprocessing.points import check_points
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 
+if TYPE_CHECKING:
+    from lib.annotations.labels import Label
+    from lib.datasets.channels import ChannelFiles
+
 
 class Sources(NamedTuple):
     """Where the inputs of an image come from. A function without arguments may stand for an array."""
@@ -26,8 +27,8 @@ class Sources(NamedTuple):
     reader: ImageReader = DEFAULT_READER
     mask: Any = None  # a sequence of `Label`, a TIFF file that `has_windows`, or an array
     extra: Any = None  # `ChannelFiles`, a source of flow, or an array
-    within: Sequence[Label] = ()
-    focus: Sequence[Label] = ()
+    within: Sequence["Label"] = ()
+    focus: Sequence["Label"] = ()
     points: Sequence[tuple[float, float]] = ()  # (x, y) on objects in focus, instead of `focus`
     needs_focus: bool = False  # True if an empty focus map is an error
     bands: dict[int, np.ndarray] | None = None  # of a file that has already been read
@@ -51,16 +52,19 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     file = sources.image if isinstance(sources.image, Path) else None
     reader, window, bands = sources.reader, sources.window, sources.bands or {}
     mask, extra = sources.load(sources.mask), sources.load(sources.extra)
-    if isinstance(extra, ChannelFiles):
+    if hasattr(extra, "bands"):  # `ChannelFiles` may take channels from the image itself.
         reader = reader._replace(extra_bands=extra.bands)
     if file is None:
         image = accept_image(sources.load(sources.image), reader.value_range, mask)
     else:
         image, bands = reader.read(file, window), read_bands(file, window, reader) if with_bands else {}
-    if isinstance(mask, Sequence):
-        mask = read_inside(mask, image.shape, sources.image)
-    within = read_objects(sources.within, image.shape, file)
-    focus = read_focus(sources.focus, image.shape, file, may_be_dark=not sources.needs_focus)
+    within = focus = None
+    if isinstance(mask, Sequence) or sources.within or sources.focus:
+        from lib.datasets.constraints import read_focus, read_inside, read_objects  # These take time to load.
+
+        mask = read_inside(mask, image.shape, sources.image) if isinstance(mask, Sequence) else mask
+        within = read_objects(sources.within, image.shape, file)
+        focus = read_focus(sources.focus, image.shape, file, may_be_dark=not sources.needs_focus)
     if sources.points:
         focus = check_points(sources.points, image.shape, parameter="focus", order="xy").tolist()
     channels = {"extra": extra}
@@ -70,13 +74,13 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     inputs = Inputs(
         image, mask, **channels, within=within, focus=focus, value_range=reader.value_range, bands=bands
     )
-    if isinstance(extra, ChannelFiles) and extra.bands and extra.missing is None:
+    if hasattr(extra, "bands") and extra.bands and extra.missing is None:
         warn_of_holes(inputs.blank(values[..., -len(extra.bands) :]), str(extra.image))
     return inputs
 
 
 def measure_channels(
-    extras: Sequence[ChannelFiles], reader: ImageReader = DEFAULT_READER
+    extras: Sequence["ChannelFiles"], reader: ImageReader = DEFAULT_READER
 ) -> tuple[list[float], list[float]]:
     """Return the mean and standard deviation of each extra channel over the valid pixels of all images.
 

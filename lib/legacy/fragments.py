@@ -1,8 +1,8 @@
 """Remove the thin fragments that clustering produces along strong edges."""
 
 import numpy as np
+import skimage  # Its submodules are loaded when they are first used.
 from PIL import Image
-from skimage.segmentation import watershed
 
 from lib.postprocessing.connectivity import (
     OUTSIDE,
@@ -59,7 +59,7 @@ def dissolve_strips(
     markers = np.where(near & ~in_fragment, leaves + 1, 0)
     gray = np.pad(np.asarray(Image.fromarray(image_rgb).convert("L"), np.float32), 1, mode="edge")
     gradient = np.abs(gray[1:-1, 2:] - gray[1:-1, :-2]) + np.abs(gray[2:, 1:-1] - gray[:-2, 1:-1])
-    flooded = watershed(gradient * (_BOUNDARY_OFFSET + contours), markers, mask=near)
+    flooded = skimage.segmentation.watershed(gradient * (_BOUNDARY_OFFSET + contours), markers, mask=near)
     joined = np.where(in_fragment & (flooded > 0), flooded - 1, leaves)
     if objects is None:
         return number_by_first(joined)
