@@ -13,7 +13,7 @@ from typing import Any
 import ssn_superpixels
 from lib.checkpoints.weights import LoadedModel
 from lib.runtime.pipeline_settings import EARLIER_SETTINGS, PipelineSettings
-from lib.slic import SoftAssignment
+from lib.soft_assignment import SoftAssignment
 from lib.superpixels import SuperpixelGraph
 from lib.video.nodes import SpaceTimeGraph
 from lib.video.tracking import TrackedFrame

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from lib.cell_grid import check_n_spixels, fit_grid_to_mask
 from lib.postprocessing.merge_cost import choose_thin_width
 from lib.preprocessing.image import Picture
 from lib.preprocessing.masks import Quotas, WindowIndex, find_quotas, find_window
@@ -17,7 +18,6 @@ from lib.runtime.defaults import DEFAULT_N_ITER
 from lib.runtime.pipeline_settings import PipelineSettings
 from lib.runtime.scalars import to_builtin
 from lib.runtime.settings import check_settings
-from lib.slic import check_n_spixels, fit_grid_to_mask
 from model import SuperpixelModel
 
 # The networks were trained on superpixels 9 to 45 pixels wide. If the requested ones are wider than the first

@@ -11,7 +11,7 @@ from pathlib import Path
 from lib.annotations.annotation_files import DRAWN_SUFFIXES
 from lib.annotations.label_maps import is_pickled
 from lib.annotations.labels import GEOJSON, PICKLED, Labelled, is_unedited_output, read_files
-from lib.annotations.vector_files import VECTOR_SUFFIXES
+from lib.files.gdal import VECTOR_SUFFIXES
 from lib.files.images import is_image
 from lib.pairing.kinds import LABEL_WORD
 from lib.pairing.listing import NAME, list_visible

@@ -23,8 +23,6 @@ from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-VECTOR_SUFFIXES = (".geojson", ".gpkg", ".shp", ".kml", ".kmz", ".fgb")
-
 
 @dataclass(frozen=True, eq=False)
 class Layer:

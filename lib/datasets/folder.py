@@ -33,11 +33,12 @@ from lib.annotations.labels import (
     unpack,
 )
 from lib.annotations.meaning import decide, warn_of_skipped_shapes
-from lib.annotations.vector_files import VECTOR_SUFFIXES, VectorFile
+from lib.annotations.vector_files import VectorFile
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import find_ground_truth
 from lib.datasets.channels import find_channels
 from lib.datasets.sources import Sources, read_inputs
+from lib.files.gdal import VECTOR_SUFFIXES
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
 from lib.files.marks import read_mark
 from lib.files.reading import advise_extraction

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
+from lib.cell_grid import check_n_spixels
 from lib.datasets.base import check_image, groups_of
 from lib.datasets.loaders import evaluation_loader, usable_workers
 from lib.datasets.provenance import warn_of_propagated_masks
@@ -75,7 +76,6 @@ from lib.runtime.errors import LOST_WORKER, RunError
 from lib.runtime.notices import hides_progress
 from lib.runtime.ranks import gather, is_first_rank, n_ranks, on_first_rank
 from lib.runtime.signals import outlive_signals, signals_held_back, stop_flag
-from lib.slic import check_n_spixels
 
 logger = logging.getLogger(__name__)
 

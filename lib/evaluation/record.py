@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from lib.cell_grid import check_n_spixels
 from lib.datasets.base import check_image, fingerprint
 from lib.evaluation.label_folders import LabelFolder
 from lib.evaluation.methods import N_TRIES
@@ -22,7 +23,6 @@ from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 from lib.runtime.ranks import is_first_rank
 from lib.runtime.settings import check_settings, has_type
-from lib.slic import check_n_spixels
 
 logger = logging.getLogger(__name__)
 
