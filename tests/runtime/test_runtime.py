@@ -170,6 +170,7 @@ def test_ranks_use_nccl_only_if_it_is_built_in(has_nccl, expected, monkeypatch):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.posix_signals
 def test_signal_waits_until_it_is_polled(number):
     with stop_flag.set_by_signals():
         stop_flag.raise_if_set()
@@ -200,6 +201,7 @@ def test_a_lack_of_memory_is_no_damage(tmp_path):
         raise MemoryError
 
 
+@pytest.mark.posix_signals
 def test_signal_interrupts_what_has_nothing_to_save():
     with stop_flag.set_by_signals():
         with pytest.raises(Stop), stop_flag.raises_at_once():
@@ -208,6 +210,7 @@ def test_signal_interrupts_what_has_nothing_to_save():
             raise AssertionError("a stop was requested before")
 
 
+@pytest.mark.posix_signals
 def test_second_ctrl_c_in_a_destructor_prints_nothing(monkeypatch):
     class Loader:
         def __del__(self):
@@ -221,6 +224,7 @@ def test_second_ctrl_c_in_a_destructor_prints_nothing(monkeypatch):
     assert reported == []
 
 
+@pytest.mark.posix_signals
 def test_signals_to_all_processes_leave_workers_alone():
     """Clusters signal all processes, and a step of the main process may take minutes more."""
     with ProcessPoolExecutor(1, initializer=outlive_signals) as pool:
@@ -230,6 +234,7 @@ def test_signals_to_all_processes_leave_workers_alone():
         assert pool.submit(os.getpid).result() == worker
 
 
+@pytest.mark.posix_signals
 def test_workers_end_with_the_main_process():
     program = """
 import os, signal

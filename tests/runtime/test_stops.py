@@ -21,7 +21,7 @@ TRAINING = [
     "--batchsize=1",
 ]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.posix_signals]
 
 
 def resume(printed):

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -25,7 +26,7 @@ from ssn_superpixels import Segmenter, shipped_weights
 
 os.environ["HF_HUB_OFFLINE"] = "1"  # read when the client is imported
 gradio_client = pytest.importorskip("gradio_client", reason="needs requirements-demo.txt")
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.posix_signals]
 
 with socket.socket() as free:
     free.bind(("127.0.0.1", 0))
@@ -136,7 +137,9 @@ def ask():
 
 def run_command(command, folder):
     """Run a command of the page in a folder that has the uploads."""
-    subprocess.run(command.replace("python", sys.executable, 1), shell=True, cwd=folder, check=True)
+    subprocess.run(
+        command.replace("python", shlex.quote(sys.executable), 1), shell=True, cwd=folder, check=True
+    )
 
 
 def test_level_and_command_of_two_frames(ask, tmp_path):
