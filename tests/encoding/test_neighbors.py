@@ -11,6 +11,9 @@ import estimate_optflow
 import eval_optflow_composite_model
 import lib
 import segment
+from demo import segmenting
+from demo.clicks import View
+from demo.settings import SecondFile, Settings
 from helpers import agreement
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
@@ -237,3 +240,14 @@ def test_the_tracker_passes_the_previous_frame(segmenter, errors):
 def test_a_video_graph_passes_the_neighbors_within_each_shot(segmenter, errors):
     VideoGraph(segmenter, [OTHER_SCENE, *FRAMES, OTHER_SCENE])
     assert sorted(count_neighbors(errors)) == [1, 1, 2]
+
+
+@pytest.mark.parametrize("view", [None, View(8, 16, 48, 64)], ids=["whole", "zoomed"])
+def test_the_demo_passes_the_neighbors(davis, errors, view):
+    _, frame, following = map(str, sorted(davis.iterdir()))
+    settings = Settings(frame, None, "fast_flow", 8, 1.0, None, ())
+    segmenting.segment(settings._replace(is_frame=True), view, device="cpu")
+    segmenting.segment(
+        settings._replace(second=SecondFile(following, is_next_frame=True)), view, device="cpu"
+    )
+    assert count_neighbors(errors) == [2, 1]
