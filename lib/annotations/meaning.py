@@ -309,8 +309,12 @@ def _read_legend(
     keys = {n: value if has_values else colors[value] for n, value in values.items()}
     listing = find_list(label.class_file.parent, COLOR_LISTS) if colors else None
     entries: dict[int, Key] = {n: colors[value] if listing else value for n, value in values.items()}
-    if listing is None and stored.is_voc and has_values:
+    if listing is None and has_values:
         listing = find_list(label.class_file.parent, INDEX_LISTS)
+        # Outside the folders of VOC, a list must start as those of labelme do, and must name all values.
+        names = listing[1] if listing else {}
+        if not stored.is_voc and (names.get(0) != "_background_" or not set(values.values()) <= set(names)):
+            listing = None
     if listing:
         named = (n for n, value in values.items() if value != decision.ignore_label)
         keys = {n: _look_up(listing, entries[n], label.class_file, notes) for n in named}

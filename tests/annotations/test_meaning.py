@@ -318,3 +318,10 @@ def test_a_list_that_does_not_fit_is_an_error_only_where_names_matter(lists):
     assert dataset[0].annotations[0].max() == 2
     with pytest.raises(InputError, match=next(iter(lists))):
         find_classes(dataset)
+
+
+def test_the_names_in_a_download_of_the_demo_are_read():
+    save("class_names.txt", "_background_\nhorse\nrider\n")
+    save("images/a.jpg")
+    save("masks/a.png", np.uint8([0, 1, 2, 1, 0])[SQUARES], voc_colors())
+    assert interpret()[0] == ["background", "horse", "rider"]
