@@ -100,8 +100,8 @@ class Objects:
         if annotation.colors and 0 in map(matches.get, annotation.objects):
             logger.warning("%s does not store its background as 0, so it is read as an RGB map", file)
             annotation.has_values = False
-        elif changes and annotation.colors:
-            logger.warning("%s keeps its indices; if its colors identify the objects, save it as RGB", file)
+        elif changes:
+            logger.warning("%s keeps its values; if its colors identify the objects, save it as RGB", file)
         self._add_map(annotation)
 
     def _match(self, annotation: Annotation) -> dict[int, int]:

@@ -28,7 +28,8 @@ _CLOCK = re.compile(
 )
 _TEXT_BEFORE_TIME = re.compile(
     rf"(?<!\d)(?P<date>{_DATE})(?P<text>\D|\D.*?\D)"
-    r"(?!(?<=[a-gi-zA-Z])\d\d(?:_|$))"  # The numbers in cam01_ and t10 belong to their words, unlike in h10.
+    # The numbers in cam01_ and t10 belong to their words, unlike in h10 and UTC10.
+    r"(?!(?<=[a-gi-zA-Z])(?<!UTC|GMT)\d\d(?:_|$))"
     rf"(?P<time>{_HOUR}(?P<minutes>\D?{_MINUTE}){{1,2}}(?!\d)|{_HOUR}h?(?=\D*$))"
 )
 # Label Studio puts 8 hexadecimal digits before the name of an image, and Roboflow puts a hash behind it.

@@ -21,3 +21,8 @@ def test_any_text_may_stand_between_the_date_and_the_time(text, clock):
 def test_a_counter_is_not_a_time(name, n_frames):
     videos = [[Path(f"{name.format(number, idx)}.png") for idx in range(n_frames)] for number in (2, 3)]
     assert [video.frames for video in find_videos(videos[0] + videos[1])] == videos
+
+
+def test_an_hour_may_follow_its_time_zone():
+    frames = [Path(f"2025031{day}_UTC{hour:02}.png") for day in (4, 5) for hour in range(24)]
+    assert [video.frames for video in find_videos(frames)] == [frames]
