@@ -5,7 +5,7 @@ import pytest
 from PIL import Image
 
 import lib
-from benchmarks import benchmark_extra_channels as benchmark
+from benchmarks import benchmark_extra_channels as benchmark, train_control
 from helpers import make_quadrants, translated_frames, write_frames
 from lib.checkpoints.weights import shipped_weights
 from lib.preprocessing.flow import check_flow
@@ -73,3 +73,15 @@ def test_the_flow_is_that_of_inference(tmp_path, model):
         sample = benchmark.read_frame("clip", files, idx, None, weights)
         shape = sample.image_rgb.shape[:2]
         np.testing.assert_array_equal(check_flow(sample.flow, shape), inferred.read(shape).channels)
+
+
+def test_the_control_trains_on_pasted_objects_without_flow(davis_root, bsds_root, tmp_path):
+    data = [
+        f"--davis_root={davis_root}",
+        f"--davis_train_split={davis_root}/both.txt",
+        f"--bsds_root={bsds_root}",
+    ]
+    run = train_control.main([*data, f"--out_dir={tmp_path}/log", "--train_iter=1"])
+    assert lib.load_model(tmp_path / "log/best_model.pth").model.n_extra_channels == 0
+    crops = run.tasks[0].crops(run.data.train_set)
+    assert max(crops[idx]["gt_labels"].max() for idx in range(48)) > 2  # The videos have at most two objects.
