@@ -50,7 +50,9 @@ def augment_motion(descriptors: Tensor, rng: np.random.Generator) -> Tensor:
     return torch.cat([errors, vectors.flatten(0, 1), scaled])
 
 
-def disturb_frames(image: SegmentedImage, rng: np.random.Generator) -> SegmentedImage:
+def disturb_frames(
+    image: SegmentedImage, rng: np.random.Generator, *, with_compression: bool = True
+) -> SegmentedImage:
     """Randomly add flicker and compression artifacts to a frame with flow, and remove or spoil a neighbor."""
 
     def flicker(frame: np.ndarray) -> np.ndarray:
@@ -59,7 +61,7 @@ def disturb_frames(image: SegmentedImage, rng: np.random.Generator) -> Segmented
 
     if rng.random() < _FLICKERING:
         image = image._replace(neighbors=image.neighbors.map(flicker))
-    if rng.random() < _COMPRESSED:
+    if with_compression and rng.random() < _COMPRESSED:
         image = _map_frames(image, partial(compress, quality=int(rng.integers(*_POOR_QUALITIES))))
     neighbors = [each for each in image.neighbors if each is not None]
     if len(neighbors) < 2 or image.extra is None:
