@@ -132,6 +132,7 @@ def test_only_earlier_checkpoints_call_functions_in_legacy(name, is_earlier):
         choose_factor(segmenter.model, (480, 854), 45)
     codes = [each.code for each in profile.getstats() if not isinstance(each.code, str)]
     called = {code.co_name for code in codes if Path(code.co_filename).parent == LIB / "legacy"}
+    called.remove("select_earlier_stages")  # The segmenter asks this function about every model.
     assert bool(called) == is_earlier, called
 
 

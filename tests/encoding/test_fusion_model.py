@@ -184,5 +184,5 @@ def test_a_small_moving_object_survives_among_few_superpixels():
 
 def test_segment_of_a_fusion_model_points_to_the_segmenter():
     model, scales, *_ = lib.load_model("fast_flow")
-    with pytest.raises(lib.InputError, match="use `Segmenter"):
+    with pytest.raises(InputError, match="use `Segmenter"):
         model.segment(torch.zeros(1, 3, 20, 31), 4, scales)

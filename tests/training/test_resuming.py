@@ -46,6 +46,7 @@ def list_legacy_calls(main, argv):
         main(argv)
     called = pstats.Stats(profile).stats
     names = {name for file, _, name in called if Path(file).parent.name == "legacy"}
+    names.discard("select_earlier_stages")  # The segmenter asks this function about every model.
     return {name for name in names if name[0].islower() or name[0] == "_"}
 
 
