@@ -145,8 +145,8 @@ def test_flow_examples_mix_real_frames_with_the_still_images():
 
 @pytest.fixture
 def plain_scenes(monkeypatch):
-    """Switch off the holes, the bars, the compression and the noise of synthetic scenes."""
-    for name in ("_WITH_HOLES", "_WITH_BARS", "_COMPRESSED"):
+    """Switch off the holes, the bars, the compression, the exact flow and the noise of synthetic scenes."""
+    for name in ("_WITH_HOLES", "_WITH_BARS", "_COMPRESSED", "_EXACT_FLOW"):
         monkeypatch.setattr(synthetic_motion, name, 0)
     monkeypatch.setattr(synthetic_motion, "add_noise", lambda frame, *_: frame)
 
@@ -161,6 +161,18 @@ def test_holes_and_bars_belong_to_the_background(plain_scenes, monkeypatch, name
     assert is_removed.sum() > 100
     assert is_red[is_removed].mean() < 0.1
     assert is_red[moved.annotations[0] == 1].mean() > 0.9
+
+
+def test_exact_flow_agrees_with_the_estimate_but_is_sharp(plain_scenes, monkeypatch):
+    scene, flows = make_scene("flow", (160, 200)), []
+    for probability in (0, 1):
+        monkeypatch.setattr(synthetic_motion, "_EXACT_FLOW", probability)
+        rng = np.random.default_rng(1)
+        flows.append(synthetic_motion.move_objects(scene.image_rgb, scene.annotations[0], rng).extra)
+    estimated, exact = flows
+    assert np.median(np.abs(exact - estimated)) < 0.2 * np.median(np.abs(exact))
+    largest_steps = np.abs(np.diff(exact[80], axis=0)).sum(axis=1).argsort()[-2:]
+    assert sorted(largest_steps) == np.flatnonzero(np.diff(scene.annotations[0][80])).tolist()
 
 
 def test_pasted_objects_have_their_own_labels_and_move():
