@@ -17,7 +17,7 @@ from lib.preprocessing.resampling import resize_flow
 
 # These are probabilities per crop.
 _FLOW_ALONE = 0.2  # The warping errors are unknown, because a caller gives flow without frames.
-_ONE_DIRECTION = 0.1  # Only one direction of the flow is known.
+_ONE_DIRECTION = 0.2  # Only one direction of the flow is known; halved if missing neighbors show that too.
 
 # These are probabilities per frame.
 _MISSING_NEIGHBOR = 0.12  # as at the ends of a shot, and in `Tracker`
@@ -34,12 +34,13 @@ def augment_motion(descriptors: Tensor, rng: np.random.Generator) -> Tensor:
     Warping errors depend on none of these, but are sometimes hidden.
     """
     errors, motion = descriptors[:-N_FLOW_DESCRIPTORS], descriptors[-N_FLOW_DESCRIPTORS:]
-    if rng.random() < _FLOW_ALONE:
+    has_errors = len(errors) > 0
+    if has_errors and rng.random() < _FLOW_ALONE:
         errors = torch.zeros_like(errors)
     vectors, lengths = motion[:4].unflatten(0, (2, 2)), motion[4:]  # by direction
     if rng.random() < 0.5:
         vectors, lengths = vectors.flip(0), lengths.flip(0)
-    if rng.random() < _ONE_DIRECTION:
+    if rng.random() < (_ONE_DIRECTION / 2 if has_errors else _ONE_DIRECTION):
         vectors, lengths = torch.stack([vectors[0], -vectors[0]]), lengths[[0, 0]]
     angle, (dy, dx) = rng.uniform(0, 2 * math.pi), vectors.unbind(1)
     cos, sin = math.cos(angle), math.sin(angle)
