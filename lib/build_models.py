@@ -45,7 +45,7 @@ def build_fast_model(**arguments: Any) -> LoadedModel:
 def build_flow_composite(base: LoadedModel, **arguments: Any) -> LoadedModel:
     """Build a composite for optical flow on a trained base model, like `fast_flow` on `fast`."""
     # The weights were chosen on the five validation videos among the training videos of DAVIS 2016.
-    fusion = {"n_extra_features": 4, "embedding_weight": 100.0, "boundary_weight": 5.0}
+    fusion = {"n_extra_features": 4, "embedding_weight": 100.0, "boundary_weight": 8.0}
     if base.model.with_contours:
         arguments.setdefault("takes_neighbors", True)
     return _build_composite(base, fusion, n_extra_channels=N_FLOW_CHANNELS, takes_flow=True, **arguments)

@@ -16,7 +16,7 @@ from lib.preprocessing.image import Neighbors
 from lib.preprocessing.resampling import resize_flow
 
 # These are probabilities per crop.
-_FLOW_ALONE = 0.2  # The warping errors are unknown, because a caller gives flow without frames.
+_FLOW_ALONE = 0.25  # The warping errors are unknown, because a caller gives flow without frames.
 _ONE_DIRECTION = 0.2  # Only one direction of the flow is known; halved if missing neighbors show that too.
 
 # These are probabilities per frame.
