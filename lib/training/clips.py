@@ -3,12 +3,15 @@
 Positions in this module are (x, y), and displacements are (dx, dy).
 """
 
+import math
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
 import cv2
 import numpy as np
+
+_BLUR_MARGIN = 10  # pixels around a pasted object, beyond which its soft edge has no effect
 
 
 class Clip(NamedTuple):
@@ -58,10 +61,16 @@ def paste(
             for each in (sprite.frames[source_idx], (sprite.labels[source_idx] > 0).astype(np.float32))
         )
         matrix = _affine(shrink * centers[source_idx], path[idx], scale / shrink * zooms[idx], angles[idx])
-        alpha = cv2.GaussianBlur(_transform(mask, matrix, size, border=cv2.BORDER_CONSTANT), (0, 0), softness)
-        image_rgb = _transform(cv2.transform(image_rgb, np.diag(gains[idx])), matrix, size)
-        clip.frames[idx] = cv2.blendLinear(image_rgb, clip.frames[idx], alpha, 1 - alpha)
-        clip.labels[idx][alpha > 0.5] = label
+        start, stop = _find_box(mask, matrix, size)
+        if (start == stop).any():
+            continue
+        matrix[:, 2] -= start
+        alpha = _transform(mask, matrix, stop - start, border=cv2.BORDER_CONSTANT)
+        alpha = cv2.GaussianBlur(alpha, (0, 0), softness)
+        image_rgb = _transform(cv2.transform(image_rgb, np.diag(gains[idx])), matrix, stop - start)
+        box = np.s_[start[1] : stop[1], start[0] : stop[0]]
+        clip.frames[idx][box] = cv2.blendLinear(image_rgb, clip.frames[idx][box], alpha, 1 - alpha)
+        clip.labels[idx][box][alpha > 0.5] = label
 
 
 def degrade(clip: Clip, rng: np.random.Generator) -> Clip:
@@ -80,6 +89,11 @@ def walk(rng: np.random.Generator, speed: float, n_frames: int, n_axes: int) -> 
     velocities = rng.normal(0, speed, n_axes) + rng.normal(0, speed / 5, (n_frames, n_axes)).cumsum(axis=0)
     path = velocities.cumsum(axis=0)
     return path - path[n_frames // 2]
+
+
+def draw_log_uniform(low: float, high: float, rng: np.random.Generator) -> float:
+    """Draw a number whose logarithm is uniformly distributed."""
+    return math.exp(rng.uniform(math.log(low), math.log(high)))
 
 
 def find_centers(labels: Sequence[np.ndarray]) -> np.ndarray:
@@ -125,6 +139,14 @@ def add_noise(image_rgb: np.ndarray, deviation: float, rng: np.random.Generator)
     """Add gray Gaussian noise to an 8-bit image."""
     noise = deviation * rng.standard_normal((*image_rgb.shape[:2], 1), np.float32)
     return (image_rgb + noise).clip(0, 255).astype(np.uint8)
+
+
+def _find_box(mask: np.ndarray, matrix: np.ndarray, size: np.ndarray) -> np.ndarray:
+    """Return two opposite corners (2, 2) of the part of a frame that a transformed mask can cover."""
+    left, top, width, height = cv2.boundingRect((mask > 0).astype(np.uint8))
+    corners = [matrix @ (x, y, 1) for x in (left - 1, left + width) for y in (top - 1, top + height)]
+    box = np.array([np.min(corners, axis=0) - _BLUR_MARGIN, np.max(corners, axis=0) + _BLUR_MARGIN], int)
+    return box.clip(0, size)
 
 
 def _affine(source: np.ndarray, target: np.ndarray, scales: Sequence[float], angle: float) -> np.ndarray:
