@@ -3,11 +3,12 @@
 from pathlib import Path
 
 import torch
+import torch.nn.functional as F
 
 from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
 from lib.runtime.errors import InputError
-from lib.video.propagator import Propagator
+from lib.video.propagator import N_SIGHTING_INPUTS, Propagator
 
 
 def load_propagator(path: Path | str | None = None) -> Propagator:
@@ -21,6 +22,9 @@ def load_propagator(path: Path | str | None = None) -> Propagator:
     # Neither the default device nor the random generator of the caller is involved.
     with torch.device("cpu"), torch.random.fork_rng(devices=[]):
         network = Propagator().float()
+    stored = weights.get(name := "encoder.0.weight")
+    if stored is not None and stored.shape[1:] == (network.get_parameter(name).shape[1] - N_SIGHTING_INPUTS,):
+        weights[name] = F.pad(stored, (0, N_SIGHTING_INPUTS))  # Version 1.17.0 did not have these inputs.
     try:
         network.load_state_dict(weights)
     except RuntimeError as error:

@@ -1,4 +1,4 @@
-"""The reference frames of a sweep: labeled samples of the keyframes and of some recent frames."""
+"""The memory of a sweep: samples of the keyframes and of recent frames, and where each object was last."""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -18,6 +18,7 @@ _KEYFRAME_FACTOR, _RECENT_FACTOR = 1.5, 0.3  # scale the samples of these frames
 _NEAR_WEIGHT = 10  # Regions near an outline are sampled this much more often, because most errors are there.
 _MIN_PROBABILITY = 1e-6  # Lower ones would become slow denormal numbers in matching.
 _N_RECENT = 4  # frames, which show an object as it was before an occlusion
+_ABSENT_AREA = 1e-3  # pixels that every label has, spread over the frame, so that its means are defined
 
 
 class Reference(NamedTuple):
@@ -31,6 +32,15 @@ class Reference(NamedTuple):
     probabilities: Tensor  # (N, C)
 
 
+class Sightings(NamedTuple):
+    """Where each of the C labels was last seen. A label that was never seen spreads over the whole frame."""
+
+    areas: Tensor  # (C,), pixels
+    centers: Tensor  # (C, 2)
+    radii: Tensor  # (C,): root mean square distance from the center
+    margins: Tensor  # (C,): mean distance from the border; it tells an object that left from a hidden one
+
+
 class References(NamedTuple):
     """What a step knows about the C labels, apart from the previous frame."""
 
@@ -38,6 +48,7 @@ class References(NamedTuple):
     recent: Reference
     areas: Tensor  # (C,): the most pixels that each label has in a keyframe
     is_background: Tensor  # (C,), bool
+    last_seen: Sightings
 
 
 class Memory:
@@ -61,9 +72,13 @@ class Memory:
         self._recent = deque([sample_regions(*keyframes[0], _RECENT_FACTOR)], maxlen=_N_RECENT)
         self._areas = torch.stack([regions.sizes @ labels for regions, labels in keyframes]).amax(dim=0)
         self._is_background, self._interval, self._n_steps = is_background, interval, 0
+        self._moments = _sum_moments(*keyframes[0])
 
     def add(self, regions: Regions, probabilities: Tensor) -> None:
         """Take note of the result of a step."""
+        moments = _sum_moments(regions, probabilities)
+        # A label replaces its last sighting only as far as it is visible, so a remnant hardly moves it.
+        self._moments = self._moments.lerp(moments, (moments[0] / self._moments[0]).clamp(max=1))
         self._n_steps += 1
         if self._n_steps % self._interval == 0:
             self.keep(regions, probabilities)
@@ -74,7 +89,11 @@ class Memory:
 
     def references(self) -> References:
         """Return the references for the next step."""
-        return References(self._annotated, _join(self._recent), self._areas, self._is_background)
+        areas = self._moments[0]
+        y, x, squares, margins = self._moments[1:] / areas
+        radii = (squares - y**2 - x**2).clamp(min=1).sqrt()
+        last_seen = Sightings(areas, torch.column_stack([y, x]), radii, margins)
+        return References(self._annotated, _join(self._recent), self._areas, self._is_background, last_seen)
 
 
 def sample_regions(regions: Regions, probabilities: Tensor, factor: float = 1.0) -> Reference:
@@ -98,6 +117,15 @@ def sample_regions(regions: Regions, probabilities: Tensor, factor: float = 1.0)
     fields = regions.context, regions.color, regions.embedding, regions.outgoing, regions.centers
     sampled = F.threshold(probabilities.index_select(0, kept), _MIN_PROBABILITY, 0)
     return Reference._make([*(each.index_select(0, kept) for each in fields), sampled])
+
+
+@torch.autocast("cpu", enabled=False)
+def _sum_moments(regions: Regions, probabilities: Tensor) -> Tensor:
+    """Sum 1, y, x, the squared position and the margin over the pixels that each label has won, (5, C)."""
+    y, x = regions.centers.T
+    squares = y**2 + x**2 + regions.sizes / (2 * torch.pi)  # Each region counts as a disk.
+    values = regions.sizes * torch.stack([torch.ones_like(y), y, x, squares, regions.margins()])
+    return values @ (F.threshold(probabilities, 1 / 2, 0) + _ABSENT_AREA / regions.sizes.sum())
 
 
 def _join(references: Iterable[Reference]) -> Reference:

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from lib.networks.detector import ContourNetwork
-from lib.video.memory import Reference, References, sample_regions
+from lib.video.memory import Reference, References, Sightings, sample_regions
 from lib.video.region_tensors import Links, Regions
 
 N_CONTEXT = 48  # All 448 channels of the detector would take more memory than the rest of a frame.
@@ -34,6 +34,17 @@ _REACH = 45  # widths of a region: the unit of distance for matches in the previ
 _MAX_LOGIT_RANGE = 30  # Weaker matches have no effect, and would become slow denormal numbers.
 _CHUNK_REGIONS = 192  # The matches of this many regions stay in the processor's cache.
 
+# The widths of the layers follow from their inputs. Each probability is described by two values.
+_N_CUES, _N_OVERLAPS = len(_CUE_WEIGHTS), len(_CUE_WEIGHTS) - len(_MATCH_WEIGHTS)
+_N_COMPARISONS = len(("color", "embedding", "context", "motion", "size", "other size"))
+_N_LINK_INPUTS = _N_COMPARISONS + len(("consistent overlap", "overlap"))
+_N_EDGE_INPUTS = _N_COMPARISONS + len(("length", "strength"))
+_N_CUE_INPUTS = _N_CUES * (2 + len(("agreement", "mean quality", "quality")))
+_N_GEOMETRY_INPUTS = len(("area", "is background", "size", "offset"))
+N_SIGHTING_INPUTS = len(("offset", "is missing", "was at the border", "is at the border"))
+_N_DIFFUSION_INPUTS = 2 * len(("before", "near", "far")) + len(("cohesion",))
+_N_OBJECT_INPUTS = len(("embedding", "motion", "color", "offset", "growth", "total growth"))
+
 
 class _Objects(NamedTuple):
     """The geometry of the C labels in the previous frame."""
@@ -50,10 +61,11 @@ class Propagator(nn.Module):
         super().__init__()
         self.project = nn.Linear(sum(ContourNetwork.N_STAGE_CHANNELS[1:]), N_CONTEXT, bias=False)
         self.match_log_weights = nn.Parameter(torch.tensor(_MATCH_WEIGHTS).log())
-        self.link_gates = _mlp(8, 16, 3)
-        self.edge_affinities = _mlp(8, 16, _N_ROUNDS)
-        self.encoder = _mlp(39, _N_HIDDEN, _N_HIDDEN)
-        self.rounds = nn.ModuleList(_mlp(_N_HIDDEN + 13, _N_HIDDEN, _N_HIDDEN) for _ in range(_N_ROUNDS))
+        self.link_gates = _mlp(_N_LINK_INPUTS, _N_HIDDEN // 2, _N_OVERLAPS)
+        self.edge_affinities = _mlp(_N_EDGE_INPUTS, _N_HIDDEN // 2, _N_ROUNDS)
+        self.encoder = _mlp(_N_CUE_INPUTS + _N_GEOMETRY_INPUTS + N_SIGHTING_INPUTS, _N_HIDDEN, _N_HIDDEN)
+        n_round_inputs = _N_HIDDEN + _N_DIFFUSION_INPUTS + _N_OBJECT_INPUTS
+        self.rounds = nn.ModuleList(_mlp(n_round_inputs, _N_HIDDEN, _N_HIDDEN) for _ in range(_N_ROUNDS))
         self.output = nn.Linear(_N_HIDDEN, 1)
         nn.init.orthogonal_(self.project.weight, gain=2.4)  # This keeps distances about as they are.
         nn.init.zeros_(self.output.weight)  # An untrained network returns the prior.
@@ -193,7 +205,7 @@ def _describe_cues(
     objects: _Objects,
     references: References,
 ) -> Tensor:
-    """Return the input of the encoder for each candidate, (K, R, 39)."""
+    """Return the input of the encoder for each candidate, (K, R, D)."""
     # The agreement of each cue with the flow tells which cues are reliable for an object. The quality of its
     # matches tells whether the object is still there.
     with torch.no_grad():
@@ -207,7 +219,20 @@ def _describe_cues(
     evidence = cues.gather(1, candidates.expand(len(cues), -1, -1)).movedim(0, 2)
     offsets = _measure_offsets(frame, objects.centers, objects.radii, candidates)
     parts = F.embedding(candidates, of_labels), of_regions.expand(len(candidates), -1, -1), offsets[..., None]
-    return torch.cat([_describe_probabilities(evidence), *parts], dim=2)
+    sightings = _compare_with_sightings(frame, candidates, objects, references.last_seen)
+    return torch.cat([_describe_probabilities(evidence), *parts, sightings], dim=2)
+
+
+def _compare_with_sightings(
+    frame: Regions, candidates: Tensor, objects: _Objects, last_seen: Sightings
+) -> Tensor:
+    """Describe where each candidate was last seen, and if it or the region is at the border, (K, R, 4)."""
+    offsets = _measure_offsets(frame, last_seen.centers, last_seen.radii, candidates)
+    is_missing = 1 - (objects.areas / last_seen.areas).clamp(max=1)
+    was_at_border = (-last_seen.margins / last_seen.radii).exp()
+    is_at_border = (-frame.margins() / frame.width / 2).exp().expand_as(offsets)
+    degrees = is_missing.take(candidates), was_at_border.take(candidates), is_at_border
+    return torch.stack([offsets, *(2 * each for each in degrees)], dim=2)
 
 
 def _link_candidates(frame: Regions, candidates: Tensor) -> Tensor:

@@ -55,6 +55,12 @@ class Regions(NamedTuple):
         """Return the regions for a sweep in the other direction."""
         return self._replace(incoming=-self.outgoing, outgoing=-self.incoming)
 
+    def margins(self) -> Tensor:
+        """Return the distance of each region from the border, (R,), which the outermost centers mark."""
+        centers = self.centers.T.contiguous()
+        first, last = centers.aminmax(dim=1, keepdim=True)
+        return torch.minimum(centers - first, last - centers).amin(dim=0)
+
 
 class Links(NamedTuple):
     """The pairs of regions of two adjacent frames that share pixels."""
