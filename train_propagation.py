@@ -33,7 +33,7 @@ def build_parser() -> cli.Parser:
     parser.add_argument("--train_iter", type=positive_int, default=3000, metavar="N", help=text)
     text = "seed the initial weights and the order of the clips"
     parser.add_argument("--seed", type=non_negative_int, default=0, help=text)
-    text = f"write {PROPAGATION_WEIGHTS.name} to this folder"
+    text = f"write the best checkpoint, {PROPAGATION_WEIGHTS.name}, and its log to this folder"
     parser.add_argument("--out_dir", type=Path, default=Path("log_propagation"), metavar="DIR", help=text)
     return parser
 
@@ -56,8 +56,7 @@ def main(argv: Sequence[str] | None = None) -> Path:
         train = lib.build_examples(videos, stills, args.n_clips, "training")
         n_val_clips = max(1, args.n_clips // CLIPS_PER_VALIDATION_CLIP)
         val = lib.build_examples(val_videos, val_stills, n_val_clips, "validation")
-        network = lib.train_propagator(train, val, args.train_iter, args.seed)
-        lib.save_checkpoint({"weights": network.state_dict()}, out)
+        lib.train_propagator(train, val, out, n_steps=args.train_iter, seed=args.seed)
     logging.log(RESULT, "saved the network; use it with propagate_masks.py --propagation_weights %s", out)
     return out
 

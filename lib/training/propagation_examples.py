@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
 import torch
@@ -28,7 +28,20 @@ logger = logging.getLogger(__name__)
 
 # The clips take turns among these models. `fast` has no embedding, and `small` no boundary detector either.
 _MODELS = (*7 * ["fast_flow"], *3 * ["fast"], *4 * ["fast_flow"], "small")
-_MAX_OBJECTS = 10  # in a sweep; more of them take longer
+
+# A sweep annotates one of these fractions of the objects, and of the segments of a still image.
+_OBJECT_FRACTIONS, _SEGMENT_FRACTIONS = (0.6, 0.6, 1, 1, 1), (0, 0.3, 1)
+_MIN_CROWD = 10  # objects
+_BINARY_CROWD = 0.4  # probability that a whole crowd has one label, including the members that enter later
+_GROUPED, _N_CLASSES = 0.15, (1, 2, 3)  # With this probability, the chosen objects share a few labels.
+
+_VARIATIONS = {"none": 0.76, "other detector": 0.05, "no detector": 0.05, "alike": 0.09, "gaps": 0.05}
+_CONTRASTS, _EMBEDDING_GAINS = (0.6, 1.3), (0.5, 1.2)  # ranges
+_NO_EMBEDDING, _GAP = 0.08, 0.4  # probabilities for a sweep, and for a frame of the variation "gaps"
+_ALIKE_CONTRAST = 0.25
+# Another flow model separates other objects. These are the largest standard deviations of the entries of a
+# matrix that distorts the embedding, for a whole sweep and for each frame.
+_DISTORTION, _FRAME_DISTORTION = 0.4, 0.12
 
 
 class Example(NamedTuple):
@@ -47,6 +60,17 @@ class Example(NamedTuple):
                 frame, previous, links = frame.reverse(), previous.reverse(), links.reverse()
             yield frame, previous, links, self.truths[idx]
 
+    def find_objects(self, indices: Sequence[int]) -> np.ndarray:
+        """Return the nonzero labels that have a region in one of some frames."""
+        return np.setdiff1d(torch.cat([self.truths[idx].argmax(dim=1) for idx in indices]), [0])
+
+    def keep_objects(self, objects: np.ndarray, n_labels: int) -> Self:
+        """Give some objects the labels 1 to `n_labels` in turn. The others join the background."""
+        renumbered = np.zeros(self.truths[0].shape[1], np.int64)
+        renumbered[objects] = np.arange(len(objects)) % n_labels + 1
+        assignment = F.one_hot(torch.from_numpy(renumbered)).float()
+        return self._replace(truths=[each @ assignment for each in self.truths])
+
 
 def build_examples(videos: FileDataset, stills: FileDataset, n_clips: int, name: str) -> list[Example]:
     """Generate clips, and build their graphs. The same arguments always give the same clips."""
@@ -59,9 +83,8 @@ def build_examples(videos: FileDataset, stills: FileDataset, n_clips: int, name:
 def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> Example:
     clip = ClipGenerator(videos, stills, seed=idx).make_clip()
     segmenter, unprojected = _load_segmenter(_MODELS[idx % len(_MODELS)]), Propagator()
-    unprojected.add_module(
-        "project", nn.Identity()
-    )  # The projection is trained, so the graph keeps its input.
+    # The projection is trained, so the graph keeps its input.
+    unprojected.add_module("project", nn.Identity())
     linked = LinkedVideo(
         segmenter,
         accept_video(clip.frames, None),
@@ -86,40 +109,37 @@ def choose_objects(example: Example, key_indices: Sequence[int], rng: np.random.
 
     The other objects become distractors in the background.
     """
-    labels = np.arange(example.truths[0].shape[1])
-    is_visible = np.isin(labels, torch.cat([example.truths[idx].argmax(dim=1) for idx in key_indices]))
-    odds = np.where(labels <= example.n_static, rng.choice([0, 0.3, 1]), rng.choice([0.6, 1], p=[0.4, 0.6]))
-    chosen = rng.permutation(labels[(labels > 0) & is_visible & (rng.random(len(labels)) < odds)])[
-        :_MAX_OBJECTS
-    ]
+    visible = example.find_objects(key_indices)
+    is_segment = visible <= example.n_static
+    if np.sum(~is_segment) >= _MIN_CROWD and rng.random() < _BINARY_CROWD:
+        return example.keep_objects(np.arange(example.n_static + 1, example.truths[0].shape[1]), 1)
+    odds = np.where(is_segment, rng.choice(_SEGMENT_FRACTIONS), rng.choice(_OBJECT_FRACTIONS))
+    chosen = rng.permutation(visible[rng.random(len(visible)) < odds])
     if not chosen.size:
         return None
-    renumbered = np.zeros_like(labels)
-    renumbered[chosen] = np.arange(len(chosen)) // rng.choice([1, 2], p=[0.85, 0.15]) + 1  # or classes of two
-    assignment = F.one_hot(torch.from_numpy(renumbered).long()).float()
-    return example._replace(truths=[each @ assignment for each in example.truths])
+    return example.keep_objects(chosen, rng.choice(_N_CLASSES) if rng.random() < _GROUPED else len(chosen))
 
 
 def vary_features(example: Example, rng: np.random.Generator) -> Example:
     """Imitate other models, and videos in which appearance says little."""
-    kind = rng.choice(
-        ["plain", "other detector", "no detector", "alike", "gaps"], p=[0.76, 0.05, 0.05, 0.09, 0.05]
-    )
-    gain, contrast = rng.choice([0, rng.uniform(0.5, 1.2)], p=[0.08, 0.92]), rng.uniform(0.6, 1.3)
+    kind, contrast = rng.choice(list(_VARIATIONS), p=list(_VARIATIONS.values())), rng.uniform(*_CONTRASTS)
+    gain = 0 if rng.random() < _NO_EMBEDDING else rng.uniform(*_EMBEDDING_GAINS)
+    distortion = rng.normal(np.eye(example.frames[0].embedding.shape[1]), rng.uniform(0, _DISTORTION))
+    unsteadiness = rng.uniform(0, _FRAME_DISTORTION)
     channels = torch.from_numpy(rng.permutation(example.frames[0].context.shape[1]))
     frames = []
     for frame in example.frames:
-        context, color, embedding = frame.context, contrast * frame.color, gain * frame.embedding
+        context, color = frame.context, contrast * frame.color
+        embedding = frame.embedding @ to_tensor(gain * rng.normal(distortion, unsteadiness))
         if kind == "other detector":
             context = context.index_select(1, channels)
         elif kind == "no detector":  # Very large frames have no context either.
             context = torch.zeros_like(context)
         elif kind == "alike":
             shift = int(rng.integers(len(context)))
-            context, color, embedding = (
-                each.roll(shift, 0) for each in (context, 0.2 * color, 0.3 * embedding)
-            )
-        elif kind == "gaps" and rng.random() < 0.4:  # A frame without motion or depth has no embedding.
+            context = context.roll(shift, 0)
+            color, embedding = (_ALIKE_CONTRAST * each.roll(shift, 0) for each in (color, embedding))
+        elif kind == "gaps" and rng.random() < _GAP:  # A frame without motion or depth has no embedding.
             embedding = torch.zeros_like(embedding)
         frames.append(frame._replace(context=context, color=color, embedding=embedding))
     return example._replace(frames=frames)

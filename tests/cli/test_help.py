@@ -141,7 +141,9 @@ def test_examples_run(script, monkeypatch):
         monkeypatch.setattr(module, "FRAME", (60, 92))
         monkeypatch.setattr(module, "N_REPEATS", 1)
     if script == "train_propagation":
-        monkeypatch.setattr(propagation_clips, "_SIZE", np.array([96, 64]))
+        monkeypatch.setattr(
+            propagation_clips, "SETTINGS", propagation_clips.ClipSettings(size=(96, 64), n_crowd=(6, 12))
+        )
     for example in module.EXAMPLES:
         argv = shlex.split(example.partition("%(prog)s")[2])
         if not argv:  # demo_app.py then serves its page until it is stopped.

@@ -4,6 +4,7 @@ import logging
 import re
 import shutil
 import signal
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -15,14 +16,17 @@ from helpers import fails_with, write_frames
 from lib.datasets.davis import read_split
 from lib.runtime.signals import Stop, stop_flag
 from lib.training import propagation, propagation_clips
+from lib.training.run_folder import read_log
 from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
+
+SMALL_CLIPS = propagation_clips.ClipSettings(size=(96, 64), n_crowd=(6, 12))
 
 
 @pytest.fixture
 def argv(tmp_path, bsds_root, monkeypatch):
     """Options for a DAVIS 2017 with one training and one validation video, which have two objects."""
-    monkeypatch.setattr(propagation_clips, "_SIZE", np.array([96, 64]))
+    monkeypatch.setattr(propagation_clips, "SETTINGS", SMALL_CLIPS)
     frames, labels = move_disks([[(row, 20 + 3 * idx) for idx in range(12)] for row in (18, 50)], (68, 96))
     root, videos = tmp_path / "DAVIS", [read_split(split)[0] for split in ("train", "val")]
     for folder in ("JPEGImages", "Annotations", "ImageSets"):
@@ -57,20 +61,61 @@ def examples(argv, tmp_path, bsds_root):
 
 
 @pytest.mark.slow
-def test_short_runs_work_and_improve_on_their_clip(examples):
-    networks = [lib.train_propagator(examples, examples, n_steps, seed=0) for n_steps in (1, 19)]
-    assert propagation.validate(networks[1], examples) > propagation.validate(networks[0], examples)
+def test_short_runs_work_and_improve_on_their_clip(examples, tmp_path):
+    scores = []
+    for n_steps in (1, 19):
+        lib.train_propagator(examples, examples, tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
+        scores.append(propagation.validate(lib.load_propagator(tmp_path / f"{n_steps}.pth"), examples))
+    assert scores[1] > scores[0]
 
 
 @pytest.mark.slow
-def test_a_signal_stops_the_training(examples, monkeypatch):
-    def validate(*_):
-        signal.raise_signal(signal.SIGTERM)
-        return 0.0
+def test_a_signal_leaves_the_log_and_the_best_checkpoint(examples, monkeypatch, tmp_path):
+    scores, outputs = [0.3, 0.6, 0.5], []
+
+    def validate(network, _):
+        outputs.append(network.output.weight.clone())
+        if len(outputs) == len(scores):
+            signal.raise_signal(signal.SIGTERM)
+        return scores[len(outputs) - 1]
 
     monkeypatch.setattr(propagation, "validate", validate)
     with stop_flag.set_by_signals(), pytest.raises(Stop):
-        lib.train_propagator(examples, examples, 2, seed=0)
+        lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=5, seed=0)
+    assert torch.equal(lib.load_propagator(tmp_path / "model.pth").output.weight, outputs[1])
+    log = read_log(tmp_path / "model.jsonl")
+    assert [line["score"] for line in log] == scores
+    assert log[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "strays", "outlines"}
+
+
+@pytest.fixture
+def make_scene(argv, tmp_path, bsds_root, monkeypatch):
+    """A function that returns the labels (T, H, W) of one kind of scene, on a background without objects."""
+
+    def make(kind, **settings):
+        scenes = {f"p_{name}": name == kind for name in ("mixed", "herd", "crowd", "twins", "occlusion")}
+        plain = propagation_clips.ClipSettings(
+            p_plain=1, p_plain_crowd=1, p_pan=0, p_video_sprite=1, **scenes
+        )
+        monkeypatch.setattr(propagation_clips, "SETTINGS", replace(plain, **settings))
+        datasets = lib.DAVISDataset(tmp_path, "train"), lib.BSDSDataset(bsds_root, "train")
+        return np.stack(propagation_clips.ClipGenerator(*datasets, seed=0).make_clip().labels)
+
+    return make
+
+
+def test_a_crowd_has_up_to_200_objects(make_scene):
+    assert 170 < len(np.unique(make_scene("crowd", n_crowd=(200, 200))[6])) <= 201
+
+
+def test_a_twin_enters_after_the_original_has_left(make_scene):
+    labels = make_scene("twins", p_original_leaving=1, n_twins=(1,))
+    assert [np.unique(labels[idx]).tolist() for idx in (0, -1)] == [[0, 1], [0, 2]]
+
+
+def test_an_occluded_object_reappears(make_scene):
+    areas = (make_scene("occlusion", passing_side=(25, 25), occluder_side=(2.4, 2.4)) == 1).sum(axis=(1, 2))
+    assert areas.min() < min(areas[0], areas[-1]) / 4
 
 
 def test_clips_keep_the_object_labels_and_repeat_for_a_seed(argv, tmp_path, bsds_root):
@@ -87,6 +132,18 @@ def test_the_given_weights_are_used(tmp_path):
     frames, masks = make_clip(3)
     graph = VideoGraph(Segmenter.from_checkpoint(), frames, propagation_weights=tmp_path / "contrary.pth")
     assert np.mean(graph.propagate({0: masks[0]}) == masks) < 0.95
+
+
+def test_weights_without_the_inputs_of_the_last_sighting_propagate(tmp_path):
+    weights = lib.load_propagator().state_dict()
+    stored = weights["encoder.0.weight"] = weights["encoder.0.weight"][:, :39]  # as in version 1.17.0
+    torch.save({"weights": weights}, tmp_path / "old.pth")
+    loaded = lib.load_propagator(tmp_path / "old.pth").encoder[0].weight
+    assert torch.equal(loaded[:, :39], stored)
+    assert not loaded[:, 39:].any()
+    frames, masks = make_clip(3)
+    graph = VideoGraph(Segmenter.from_checkpoint(), frames, propagation_weights=tmp_path / "old.pth")
+    assert np.mean(graph.propagate({0: masks[0]}) == masks) > 0.97
 
 
 def test_another_checkpoint_is_rejected(base_weights):
