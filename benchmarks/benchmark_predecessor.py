@@ -1,0 +1,98 @@
+"""Compare `fast_flow` with the flow model of vvarga90/ssn-pytorch-optflow on DAVIS 2016.
+
+Its checkpoint runs without region merging, as in that project. Both models get the same flow, which is not
+timed. In each frame, `fast_flow` gets as many superpixels as the other model has produced. The scales of that
+model are chosen one after the other on training videos, by the smallest difference in object IoU.
+"""
+
+import argparse
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from pathlib import Path
+
+from benchmarks.benchmark_extra_channels import Sample, read_davis
+from lib import cli
+from lib.checkpoints.weights import load_model
+from lib.cli.options import REPO_ROOT
+from lib.cli.types import existing_dir, positive_int, weight_file
+from lib.evaluation.tables import Row, group, mean, standard_error
+from lib.metrics import score_label_maps
+from lib.runtime.memory import keep_freed_memory
+from ssn_superpixels import Segmenter
+
+EXAMPLES = ("%(prog)s best_composite_model.pth --davis_root DAVIS2016",)
+POS_SCALES, FLOW_SCALES, DEFAULT_FLOW_SCALE = (2.5, 5, 10, 20), (1.5, 5, 15, 45), 15
+TUNING_STEP = 4  # The middle frame of every fourth training video chooses the scales.
+METRIC = "mean_iou_foreground"
+
+
+def compare(theirs: Segmenter, samples: Iterable[Sample], n_spixels: int) -> Iterator[Row]:
+    """Yield the number of superpixels of each frame, with the object IoU and the time of both models."""
+    ours = Segmenter.from_checkpoint("fast_flow")
+    for sample in samples:
+        row: Row = {"scene": sample.scene, "superpixels": n_spixels}
+        for name, segmenter in (("their", theirs), ("our", ours)):
+            start = time.process_time()
+            result = segmenter(sample.image_rgb, row["superpixels"], flow=sample.flow)
+            row[f"{name} seconds"], row["superpixels"] = time.process_time() - start, result.n_measured
+            (scores,) = score_label_maps([result.labels], sample.image_rgb, [sample.gt_labels], [METRIC])
+            row[f"{name} IoU"] = scores.pairs[0][METRIC]
+        yield row | {"gain": row["our IoU"] - row["their IoU"]}
+
+
+def tune(weights: Path, samples: Sequence[Sample], n_spixels: int) -> tuple[Segmenter, int]:
+    """Return the other model with its best scales, and the request that gives about `n_spixels`."""
+    loaded = load_model(weights)
+
+    def build(pos_scale: float, flow_scale: float) -> Segmenter:
+        scales = loaded.scales._replace(pos_scale=pos_scale, extra_scale=flow_scale)
+        return Segmenter(loaded.model, scales, fine_factor=1)
+
+    @cache
+    def evaluate(pos_scale: float, flow_scale: float) -> tuple[float, float]:
+        rows = list(compare(build(pos_scale, flow_scale), samples, n_spixels))
+        gain, count = (mean(row[name] for row in rows) for name in ("gain", "superpixels"))
+        print(
+            f"scales {pos_scale} and {flow_scale}: {gain:.4f} behind at {count:.0f} superpixels", flush=True
+        )
+        return gain, count
+
+    pos_scale = min(POS_SCALES, key=lambda value: evaluate(value, DEFAULT_FLOW_SCALE))
+    flow_scale = min(FLOW_SCALES, key=lambda value: evaluate(pos_scale, value))
+    _, count = evaluate(pos_scale, flow_scale)
+    return build(pos_scale, flow_scale), round(n_spixels**2 / count)
+
+
+def build_parser() -> argparse.ArgumentParser:
+    prog = "python -m benchmarks.benchmark_predecessor"
+    parser = cli.Parser(__doc__, usage="FILE --davis_root DIR [options]", examples=EXAMPLES, prog=prog)
+    parser.add_argument("weights", type=weight_file, metavar="FILE", help="load the other model from here")
+    text = "read DAVIS 2016 from the folder that contains DAVIS/"
+    parser.add_argument("--davis_root", type=existing_dir, required=True, help=text)
+    text = "compare the models near these numbers of superpixels"
+    parser.add_argument("--nspix", type=positive_int, nargs="+", default=[50, 200], help=text)
+    text = "evaluate this many evenly spaced frames of each validation video"
+    parser.add_argument("--n_frames", type=positive_int, default=2, help=text)
+    return parser
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Print the chosen scales and the mean scores for each number of superpixels."""
+    args = build_parser().parse_args(argv)
+    root = args.davis_root
+    training = list(read_davis(root, REPO_ROOT / "trained_models/davis_train.txt", n_frames=1))
+    test = list(read_davis(root, root / "DAVIS/ImageSets/480p/val.txt", n_frames=args.n_frames))
+    for n_spixels in args.nspix:
+        theirs, n_requested = tune(args.weights, training[::TUNING_STEP], n_spixels)
+        scales, rows = theirs.scales, list(compare(theirs, test, n_requested))
+        print(f"--nspix {n_requested} --pos_scale {scales.pos_scale} --optflow_scale {scales.extra_scale}")
+        videos = group(rows, ["scene"]).values()
+        for name in sorted(rows[0].keys() - {"scene"}):
+            means = [mean(row[name] for row in video) for video in videos]
+            print(f"{name}: {mean(means):.4f} ± {standard_error(means) or 0:.4f}", flush=True)
+
+
+if __name__ == "__main__":
+    keep_freed_memory()  # as the command does
+    main()
