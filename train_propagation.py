@@ -1,7 +1,7 @@
 """Train the network that propagates masks through a video, on the CPU.
 
 It trains on clips that are generated from the training splits of DAVIS and BSDS500, and uses the object
-labels of DAVIS 2017 if it gets them. The defaults make the pretrained weights, and need 5 GB of memory.
+labels of DAVIS 2017 if it gets them. The defaults need 5 GB of memory.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from lib.video.region_tensors import Regions
 TERM_WEIGHTS = {"iou": 1.0, "cross_entropy": 0.5, "strays": 0.07, "outlines": 0.15}
 _ROUND_WEIGHTS = (0.2, 0.2, 0.3, 1.0)  # of the results before and after each round of refinement
 _SMOOTHING = 20  # pixels; it keeps the IoU of an absent object differentiable
-_MIN_PROBABILITY = 1e-3  # It bounds the cross-entropy of a label that is not among the candidates.
+_MIN_PROBABILITY = 1e-4  # It bounds the cross-entropy. A missed object far below it gets no gradient.
 _MIN_AREA, _MIN_EDGES = 500, 50  # They are added to denominators, because a frame may show no object.
 _STRAY_RADII = 3  # Beyond this distance from the center of an object, its label has jumped.
 

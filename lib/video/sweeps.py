@@ -113,8 +113,12 @@ class Sweeper:
         direction = 1 if last >= idx else -1
         labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in keyframes.items()]
         memory = Memory(labeled, self._is_background)
-        for other in labeled[1:]:  # The network hesitates to revive an object that no recent frame shows.
-            memory.keep(*other)
+        # The network hesitates to revive an object that no recent frame shows. However, a complete mask that
+        # lacks one of the current objects may show it under a label that has since been corrected.
+        is_current = torch.from_numpy(given[idx].sum(axis=0) > 0) & ~self._is_background
+        for regions, fractions in labeled[1:]:
+            if self.recalls_hidden or fractions[:, is_current].any(dim=0).all():
+                memory.keep(regions, fractions)
         return memory
 
     def _regions(self, idx: int, direction: int) -> Regions:

@@ -57,7 +57,7 @@ def test_the_trained_network_propagates_a_mask(argv, caplog, capsys):
 @pytest.fixture
 def examples(argv, tmp_path, bsds_root):
     datasets = lib.DAVISDataset(tmp_path, "train"), lib.BSDSDataset(bsds_root, "train")
-    return lib.build_examples(*datasets, 1, "training")
+    return lib.build_examples(*datasets, 3, "training")
 
 
 @pytest.mark.slow
