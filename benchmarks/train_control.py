@@ -1,4 +1,4 @@
-"""Train the control of a flow model, which shows how much of its gain comes from learning the objects.
+"""Train the control of `fast_flow`, which shows how much of its gain comes from learning the objects.
 
 The control is the same fusion network without any input of motion. It trains with the same recipe, on the
 same DAVIS videos and the same pasted objects. Scenes whose objects differ from the background only by their

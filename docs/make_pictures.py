@@ -28,11 +28,13 @@ import inference_base_model
 import propagate_masks
 import segment
 import train_base_model
-from benchmarks.benchmark_extra_channels import BASELINE, read_frame, read_gray
+from benchmarks.benchmark_extra_channels import BASELINE, Sample, drop_neighbors, read_frame, read_gray
 from demo import make_cells
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
+from lib.encoding.motion import describe_flow
+from lib.encoding.warping import warping_errors
 from lib.evaluation.methods import SLIC, Setting
 from lib.files.images import read_image, resize_image
 from lib.files.videos import open_video
@@ -61,6 +63,9 @@ OBJECT_COLOR, ERROR_COLOR = (40, 140, 255), (255, 45, 30)
 OUR_COLOR = "#d55e00"  # in plots
 
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
+N_FEW_SPIXELS, WARPING_QUANTILE = 10, 0.9  # The figure of the warping errors shows a frame that gains much.
+CAMERA_ERROR, FASTEST_ERROR = 1, 3  # channels of `warping_errors`
+DETAIL_SIZE = 1.3  # relative to the bounding box of the object
 TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
 # One of the two middle videos among the eight of DAVIS 2017 val with several objects, by the J&F of
 # `fast_flow` in benchmarks/results/propagation.csv.
@@ -140,37 +145,66 @@ def draw_rgb_row() -> np.ndarray:
     return _named_row(panels)
 
 
-def find_median_frame() -> tuple[str, str]:
-    """Return the video and the frame of the DAVIS results on which flow has its median gain over RGB."""
+def find_frame(baseline: str, n_spixels: int, quantile: float) -> tuple[str, str]:
+    """Return the video and the frame of the DAVIS results at a quantile of the gain of `fast_flow`."""
     with DAVIS_SCORES.open(encoding="utf-8") as file:
-        rows = [row for row in csv.DictReader(file) if int(row["requested"]) == N_SPIXELS]
-    rgb, guided = (
+        rows = [row for row in csv.DictReader(file) if int(row["requested"]) == n_spixels]
+    before, after = (
         {
             (row["scene"], row["frame"]): float(row["mean_iou_foreground"])
             for row in rows
             if row["method"] == name
         }
-        for name in (BASELINE, DEFAULT_COMPOSITE_WEIGHTS.name)
+        for name in (baseline, DEFAULT_COMPOSITE_WEIGHTS.name)
     )
-    frames = sorted(rgb, key=lambda frame: guided[frame] - rgb[frame])
-    return frames[(len(frames) - 1) // 2]  # the lower one of two middle frames
+    frames = sorted(before, key=lambda frame: after[frame] - before[frame])
+    return frames[int(quantile * (len(frames) - 1))]
+
+
+def read_davis_frame(davis_root: Path, video: str, name: str) -> Sample:
+    """Read a frame of DAVIS 2016 with its flow, its neighbors and its binary mask."""
+    files = sorted(davis_root.glob(f"DAVIS/JPEGImages/480p/{video}/*.jpg"))
+    is_object = read_gray(davis_root / f"DAVIS/Annotations/480p/{video}/{name}.png") > 0
+    return read_frame(video, files, int(name), is_object)
+
+
+def make_warping(davis_root: Path) -> None:
+    """Make `warping.jpg`: a real frame, its flow, two warping errors, and what they change."""
+    sample = read_davis_frame(davis_root, *find_frame("without neighbors", N_FEW_SPIXELS, WARPING_QUANTILE))
+    frame, is_object = sample.image_rgb, sample.gt_labels
+    segmenter = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)
+    small = segmenter.prepare(frame, flow=sample.flow).downsample(segmenter.model.pipeline.downsampling)
+    errors = resize(warping_errors(small, describe_flow(small.flow)), is_object.shape)
+    box = _frame_object(is_object)
+    colors = colormaps["magma"]((errors[box] - errors.min()) / np.ptp(errors), bytes=True)[..., :3]
+    without, guided = (
+        draw_errors(frame[box], segmenter(frame, N_FEW_SPIXELS, flow=each.flow).labels[box], is_object[box])
+        for each in (drop_neighbors(sample), sample)
+    )
+    upper = {
+        "Frame (detail)": frame[box],
+        "Warping error under the camera motion": colors[:, :, CAMERA_ERROR],
+        "Superpixels without warping errors": without,
+    }
+    lower = {
+        "Optical flow": draw_flow(sample.flow.channels)[box],
+        "Warping error under the fastest motion": colors[:, :, FASTEST_ERROR],
+        "Superpixels with warping errors": guided,
+    }
+    _save(_joined([_named_row(upper), _named_row(lower)], axis=0), "warping.jpg")
 
 
 def draw_flow_row(davis_root: Path) -> np.ndarray:
     """Draw a typical frame of DAVIS 2016, and the errors on its object without and with optical flow."""
-    video, name = find_median_frame()
-    files = sorted(davis_root.glob(f"DAVIS/JPEGImages/480p/{video}/*.jpg"))
-    is_object = read_gray(davis_root / f"DAVIS/Annotations/480p/{video}/{name}.png") > 0
-    sample = read_frame(video, files, int(name), is_object)
-    frame, flow = sample.image_rgb, sample.flow
+    sample = read_davis_frame(davis_root, *find_frame(BASELINE, N_SPIXELS, quantile=0.5))
+    frame, flow, is_object = sample.image_rgb, sample.flow, sample.gt_labels
     rgb = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS)(frame, N_SPIXELS)
     guided = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)(frame, N_SPIXELS, flow=flow)
-    height, width = is_object.shape
-    flow_colors = draw_flow(flow.channels)
+    box = _frame_object(is_object)
     panels = {
-        "DAVIS frame and optical flow": _with_inset(frame, flow_colors[:height, :width]),
-        "Ours, RGB only (errors in red)": draw_errors(frame, rgb.labels, is_object),
-        "Ours, RGB + flow": draw_errors(frame, guided.labels, is_object),
+        "DAVIS frame and optical flow (detail)": _with_inset(frame[box], draw_flow(flow.channels)[box]),
+        "Ours, RGB only (errors in red)": draw_errors(frame[box], rgb.labels[box], is_object[box]),
+        "Ours, RGB + flow": draw_errors(frame[box], guided.labels[box], is_object[box]),
     }
     return _named_row(panels)
 
@@ -364,6 +398,15 @@ def _slic(image_rgb: np.ndarray, n_spixels: int) -> np.ndarray:
     return SLIC.segment(SegmentedImage("image", image_rgb, []), [Setting(n_spixels)])[0]
 
 
+def _frame_object(mask: np.ndarray) -> tuple[slice, ...]:
+    """Return a window around an object, which has the aspect ratio of a panel."""
+    first, last = np.quantile(np.argwhere(mask), [0, 1], axis=0)
+    zoom = min(DETAIL_SIZE * max((last - first) / PANEL_SHAPE), *np.divide(mask.shape, PANEL_SHAPE))
+    size = np.multiply(zoom, PANEL_SHAPE).astype(int)
+    corner = ((first + last - size) / 2).astype(int).clip(0, mask.shape - size)
+    return tuple(map(slice, corner, corner + size))
+
+
 def _mean_per_pixel(labels: np.ndarray, values: np.ndarray) -> np.ndarray:
     """Replace values (H, W) by their mean within each superpixel."""
     return np.bincount(labels.ravel(), values.ravel())[labels] / np.bincount(labels.ravel())[labels]
@@ -414,6 +457,7 @@ if __name__ == "__main__":
         parser.add_argument(option, type=existing_dir, required=True, help=f"folder with DAVIS/ of {year}")
     args = parser.parse_args()
     make_comparisons(args.davis_root)
+    make_warping(args.davis_root)
     make_animation(args.davis2017_root)
     make_rims()
     make_adaptation()

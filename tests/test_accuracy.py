@@ -72,12 +72,19 @@ def test_depth_scene(with_depth, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.896, 0.374]), ("flow", [0.884, 0.333]), ("fast", [0.885, 0.383])]
+    ("name", "expected"), [("fast_flow", [0.899, 0.392]), ("flow", [0.884, 0.333]), ("fast", [0.885, 0.383])]
 )
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
     found = score(load(name)(frame, 100, flow=flow), ["mean_iou_foreground", "compactness"], horse)
     assert found == pytest.approx(expected, abs=2 * TOLERANCE)
+
+
+def test_the_neighbors_sharpen_the_horse_of_the_demo_clip():
+    frame, flow, horse = read_clip()
+    neighbors = [np.array(Image.open(REPO_ROOT / f"demo/clip/0000{idx}.jpg")) for idx in (0, 2)]
+    regions = load("fast_flow")(frame, 100, flow=flow, neighbors=neighbors)
+    assert score(regions, ["mean_iou_foreground"], horse)[0] > 0.92
 
 
 @pytest.mark.parametrize(("name", "limit"), [("fast_flow", 1), ("flow", 3)])

@@ -38,20 +38,8 @@ OTHER_SCENE = ASTRONAUT[: 4 * SHAPE[0] : 4, : 4 * SHAPE[1] : 4]
 
 
 @pytest.fixture(scope="module")
-def weights(tmp_path_factory):
-    """The checkpoint of an untrained flow model that takes the neighbors."""
-    torch.manual_seed(0)
-    loaded, path = (
-        lib.build_flow_composite(lib.load_model("fast")),
-        tmp_path_factory.mktemp("model") / "flow.pth",
-    )
-    torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, path)
-    return str(path)
-
-
-@pytest.fixture(scope="module")
-def segmenter(weights):
-    return Segmenter.from_checkpoint(weights)
+def segmenter():
+    return Segmenter.from_checkpoint("fast_flow")
 
 
 @pytest.fixture
@@ -147,9 +135,9 @@ def test_a_bright_object_in_a_neighbor_does_not_change_its_scaling(segmenter):
     np.testing.assert_array_equal(picture.neighbors.following[10:], picture.rgb[10:])
 
 
-def test_a_batch_on_any_device_gives_the_labels_of_its_frames(segmenter, weights, device):
+def test_a_batch_on_any_device_gives_the_labels_of_its_frames(segmenter, device):
     batch = torch.from_numpy(np.array(FRAMES)).movedim(-1, 1).to(device)
-    on_device = Segmenter.from_checkpoint(weights, device=device)
+    on_device = Segmenter.from_checkpoint("fast_flow", device=device)
     labels = on_device.labels(batch[:2], 8, neighbors=([None, batch[0]], batch[1:])).cpu().numpy()
     assert agreement(labels[0], segmenter(PREVIOUS, 8, neighbors=(None, FRAME)).labels) > 0.99
     assert agreement(labels[1], segmenter(FRAME, 8, neighbors=NEIGHBORS).labels) > 0.99
@@ -177,14 +165,14 @@ def test_wrong_neighbors_are_rejected(segmenter, neighbors, message):
         segmenter(FRAME, 8, neighbors=neighbors)
 
 
-def test_frames_without_moving_objects_give_the_rgb_result(segmenter, weights):
+def test_frames_without_moving_objects_give_the_rgb_result(segmenter):
     expected = Segmenter.from_checkpoint()(FRAME, 8).labels
     for regions in (
         segmenter(FRAME, 8, neighbors=(None, None)),
         segmenter(FRAME, 8, neighbors=(FRAME, FRAME)),
         segmenter(FRAME, 8, neighbors=NEIGHBORS, flow=0 * FLOW),
         segmenter(FRAME, 8, neighbors=NEIGHBORS, flow=0 * FLOW + [4, 0]),
-        Segmenter.from_checkpoint(weights, extra_weight=0)(FRAME, 8, neighbors=NEIGHBORS),
+        Segmenter.from_checkpoint("fast_flow", extra_weight=0)(FRAME, 8, neighbors=NEIGHBORS),
     ):
         np.testing.assert_array_equal(regions.labels, expected)
 
@@ -203,18 +191,9 @@ def test_a_model_without_warping_errors_keeps_its_inputs():
     assert torch.equal(features(FRAME, 8, flow=FLOW, neighbors=NEIGHBORS), features(FRAME, 8, flow=FLOW))
 
 
-def test_python_gives_the_labels_of_the_command(segmenter, weights, davis):
+def test_python_gives_the_labels_of_the_command(segmenter, davis):
     files = sorted(davis.iterdir())
-    segment.main(
-        [
-            str(files[1]),
-            "--flow",
-            "--nspix=8",
-            f"--comp_model_weights={weights}",
-            "--save_labels=labels.npy",
-            "--out=overlay.png",
-        ]
-    )
+    segment.main([str(files[1]), "--flow", "--nspix=8", "--save_labels=labels.npy", "--out=overlay.png"])
     previous, frame, following = (np.array(Image.open(file)) for file in files)
     np.testing.assert_array_equal(
         np.load("labels.npy"), segmenter(frame, 8, neighbors=(previous, following)).labels
@@ -223,35 +202,26 @@ def test_python_gives_the_labels_of_the_command(segmenter, weights, davis):
 
 @pytest.mark.parametrize("flow", [[], ["flow"]], ids=["estimated", "stored"])
 @pytest.mark.parametrize(("option", "out"), [("--video", "overlay.mp4"), ("--image", "overlays")])
-def test_inference_passes_the_neighbors(davis, weights, errors, option, out, flow):
-    segment.main(
-        [option, str(davis), "--nspix=8", f"--comp_model_weights={weights}", f"--out={out}", "--flow", *flow]
-    )
+def test_inference_passes_the_neighbors(davis, errors, option, out, flow):
+    segment.main([option, str(davis), "--nspix=8", f"--out={out}", "--flow", *flow])
     assert sorted(count_neighbors(errors)) == [1, 1, 2]
 
 
 @pytest.mark.parametrize("flow", [[], ["--davis_optflow_folder=flow"]], ids=["estimated", "stored"])
-def test_evaluation_passes_the_neighbors(davis, weights, errors, flow):
+def test_evaluation_passes_the_neighbors(davis, errors, flow):
     eval_optflow_composite_model.main(
-        [
-            "--davis_root=.",
-            "--davis_split=split.txt",
-            "--nspix=8",
-            f"--comp_model_weights={weights}",
-            "--nworkers=0",
-            *flow,
-        ]
+        ["--davis_root=.", "--davis_split=split.txt", "--nspix=8", "--nworkers=0", *flow]
     )
     assert set(count_neighbors(errors)) == {1, 2}
 
 
 @pytest.mark.parametrize("is_davis", [True, False])
-def test_training_augments_the_neighbors_with_the_frame(davis, weights, errors, monkeypatch, is_davis):
+def test_training_augments_the_neighbors_with_the_frame(davis, errors, monkeypatch, is_davis):
     for name in ("_MISSING_NEIGHBOR", "_WRONG_NEIGHBOR", "_COMPRESSED"):
         monkeypatch.setattr(augmentation, name, 0)
     root = davis.parents[3]
     dataset = DAVISDataset(root, "split.txt") if is_davis else FolderDataset(root / "DAVIS", flow_paths=())
-    model, scales, *_ = lib.load_model(weights)
+    model, scales, *_ = lib.load_model("fast_flow")
     lib.add_flow(dataset, lib.choose_flow_settings(model))
     recipe = Recipe(batch_size=1, quarter_turns=True)
     crops = FusionCrops(dataset.subset([1]), recipe, model=model, scales=scales, still_images=())
@@ -273,9 +243,9 @@ def test_a_video_graph_passes_the_neighbors_within_each_shot(segmenter, errors):
 
 
 @pytest.mark.parametrize("view", [None, View(8, 16, 48, 64)], ids=["whole", "zoomed"])
-def test_the_demo_passes_the_neighbors(davis, weights, errors, view):
+def test_the_demo_passes_the_neighbors(davis, errors, view):
     _, frame, following = map(str, sorted(davis.iterdir()))
-    settings = Settings(frame, None, weights, 8, 1.0, None, ())
+    settings = Settings(frame, None, "fast_flow", 8, 1.0, None, ())
     segmenting.segment(settings._replace(is_frame=True), view, device="cpu")
     segmenting.segment(
         settings._replace(second=SecondFile(following, is_next_frame=True)), view, device="cpu"

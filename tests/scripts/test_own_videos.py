@@ -85,7 +85,7 @@ def advised_options(caplog):
 def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     for seed in range(4):
         write_video(f"bay{seed}", draw(seed, tuple(np.linspace(-3, 3, 10)), (120, 160)), [3, 6])
-    options = ["--train_iter=16", "--batchsize=4", "--test_interval=16", "--hold_out=4"]
+    options = ["--train_iter=48", "--batchsize=4", "--test_interval=48", "--hold_out=4"]
     run = training.main([*ON_VIDEOS, *SHORT, *options])
     assert (len(run.data.train_set), len(run.data.scored_set)) == (6, 2)
     assert run.gains[START].mean > 0.02

@@ -287,5 +287,7 @@ def flow_options(davis_root, optflow_folder, tmp_path):
 def test_the_script_trains_a_model_like_fast_flow(flow_options, bsds_root, tmp_path):
     training = train_optflow_composite_model.main([*flow_options, f"--bsds_root={bsds_root}"])
     assert len(training.tasks[0].still_images) == 7  # train and val, but not test
-    expected = lib.load_model("fast_flow").model.config() | {"takes_neighbors": True, "n_descriptors": 15}
-    assert lib.load_model(tmp_path / "log/best_model.pth").model.config() == expected
+    assert (
+        lib.load_model(tmp_path / "log/best_model.pth").model.config()
+        == lib.load_model("fast_flow").model.config()
+    )
