@@ -156,7 +156,7 @@ def test_a_click_on_a_still_object_selects_what_rgb_selects():
 
 def test_the_boundary_weight_acts_on_region_merging():
     segmenter, graphs = Segmenter.from_checkpoint("fast_flow"), []
-    for weight in (1, 10):
+    for weight in (0.1, 1):  # With higher weights, most of the boundary map is clipped.
         segmenter.model.boundary_weight = weight
         maps = segmenter.encode(segmenter.prepare(IMAGE, flow=FLOW), 8)
         graphs.append(segmenter.oversegment(maps, 8))
