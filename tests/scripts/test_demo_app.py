@@ -716,7 +716,9 @@ def test_a_dropped_connection_changes_nothing(context, tmp_path):
 def test_strokes_paint_the_superpixels_on_the_screen(page, tmp_path):
     browser = Browser(page, 1366, 1000)
     page.get_by_role("button", name="Superpixel overlay").click()
-    page.get_by_label("number input for Merge down to").fill("20")
+    level = page.get_by_label("number input for Merge down to")
+    level.click()  # Unlike `fill`, this waits for the field to be drawn. Until then, Gradio resets its value.
+    level.fill("20")
     labels = np.load(browser.download("Superpixels: label map", "--level 20 --format labels", tmp_path))
     browser.drag((200.5 / 451, 150.5 / 300), (1.1, 150.5 / 300))  # It leaves the image.
     browser.drag((300.5 / 451, 100.5 / 300), (300.5 / 451, 200.5 / 300), button="right")
