@@ -19,6 +19,7 @@ _NEAR_WEIGHT = 10  # Regions near an outline are sampled this much more often, b
 _MIN_PROBABILITY = 1e-6  # Lower ones would become slow denormal numbers in matching.
 _N_RECENT = 4  # frames, which show an object as it was before an occlusion
 _ABSENT_AREA = 1e-3  # pixels that every label has, spread over the frame, so that its means are defined
+EXIT_MARGIN = 2  # radii; an object nearer to the border may have left
 
 
 class Reference(NamedTuple):
@@ -86,6 +87,16 @@ class Memory:
     def keep(self, regions: Regions, probabilities: Tensor) -> None:
         """Keep a sample of a frame among the recent ones, of which the oldest is dropped."""
         self._recent.append(sample_regions(regions, probabilities, _RECENT_FACTOR))
+
+    def find_exits(self) -> Tensor:
+        """Return the sightings near the border for `recall_exits`, (5, C). The other labels have zeros."""
+        last_seen = self.references().last_seen
+        return self._moments * (last_seen.margins < EXIT_MARGIN * last_seen.radii)
+
+    def recall_exits(self, exits: Tensor) -> None:
+        """Expect the objects that the keyframe lacks where they left the frame in another sweep."""
+        has_left = (self._moments[0] < 1) & (exits[0] >= 1)  # The areas are in pixels.
+        self._moments = torch.where(has_left, exits, self._moments)
 
     def references(self) -> References:
         """Return the references for the next step."""

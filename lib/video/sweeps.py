@@ -3,6 +3,7 @@
 Where the image has not changed since the keyframe, its labels are copied instead of predicted.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
@@ -35,6 +36,11 @@ class Estimate(NamedTuple):
     probabilities: csr_array  # (R, C)
     is_still: np.ndarray  # (R,), bool: True for regions that have not changed since the keyframe
 
+    def is_present(self) -> np.ndarray:
+        """Return True for each label that has a region of the frame, (C,)."""
+        probabilities = self.probabilities.toarray()
+        return np.isin(np.arange(probabilities.shape[1]), probabilities.argmax(axis=1))
+
 
 class Sweeper:
     """Run the network over the frames of a video, for C labels, of which at most one `is_background`.
@@ -49,6 +55,9 @@ class Sweeper:
         self.recalls_hidden = False  # If True, an object is remembered however many keyframes lack it.
         self._network, self._frames, self._n_embedding = network, frames, count_embedding(frames)
         self._is_background = torch.from_numpy(is_background)
+        # For each keyframe, the sweeps that have reached it note where objects left the frame. Otherwise, the
+        # next sweep would give their labels to similar objects anywhere.
+        self._exits: dict[int, list[torch.Tensor]] = defaultdict(list)
 
     def start(self, idx: int, given: Mapping[int, csr_array], arrived: Estimate | None = None) -> Estimate:
         """Return the labels of a keyframe. Those that `arrived`, or else a prediction, fill its gaps."""
@@ -86,6 +95,8 @@ class Sweeper:
             memory.add(regions, to_tensor(probabilities))
             estimate, previous = Estimate(key.key_idx, csr_array(probabilities), is_still), regions
             yield estimate
+        if last in given:
+            self._exits[last].append(memory.find_exits())
 
     def find_views(self, chosen: Iterable[int], given: Mapping[int, csr_array]) -> list[int]:
         """Return the keyframes that best show the objects that are mostly hidden in the `chosen` ones."""
@@ -113,6 +124,8 @@ class Sweeper:
         direction = 1 if last >= idx else -1
         labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in keyframes.items()]
         memory = Memory(labeled, self._is_background)
+        for exits in self._exits[idx]:
+            memory.recall_exits(exits)
         # The network hesitates to revive an object that no recent frame shows. However, a complete mask that
         # lacks one of the current objects may show it under a label that has since been corrected.
         is_current = torch.from_numpy(given[idx].sum(axis=0) > 0) & ~self._is_background

@@ -7,6 +7,7 @@ from scipy.spatial.distance import cdist
 from skimage.data import astronaut, coffee
 
 import lib
+from benchmarks.benchmark_identities import MAX_STRAY, draw_clip
 from lib.networks.detector import ContourNetwork
 from lib.video.linking import LinkedVideo, default_flow
 from lib.video.memory import Memory
@@ -30,6 +31,12 @@ def graph():
 def two_disks():
     frames, labels = move_disks([[(row, 20 + 4 * idx) for idx in range(9)] for row in (18, 50)], (68, 96))
     return VideoGraph(SEGMENTER, frames), labels
+
+
+@pytest.fixture(scope="module")
+def with_a_twin():
+    frames, truth = draw_clip("twin enters", seed=2)
+    return VideoGraph(SEGMENTER, frames, single_shot=True), truth
 
 
 def worst_iou(found, expected):
@@ -234,6 +241,31 @@ def test_an_object_that_is_occluded_in_a_keyframe_is_found_again():
     for keys in ([0, 13], [13, 25]):
         found = graph.propagate({idx: masks[idx] for idx in keys})
         assert worst_iou(found[visible], masks[visible]) > 0.9, keys
+
+
+@pytest.mark.parametrize(
+    ("shown", "blank", "empty"),
+    [
+        ([0], [3], np.s_[3:]),
+        ([15], [12], np.s_[:13]),
+        ([15], [0, 12], np.s_[:13]),
+        ([0, 15], [2, 13], np.s_[2:14]),
+    ],
+)
+def test_an_erased_object_does_not_return_in_either_direction(with_a_twin, shown, blank, empty):
+    graph, truth = with_a_twin
+    found = graph.propagate({idx: truth[idx] & (idx in shown) for idx in shown + blank})
+    assert not found[empty].any()
+    assert worst_iou(np.delete(found, empty, axis=0), np.delete(truth, empty, axis=0)) > 0.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("step", "shown", "blank"), [(1, 0, 13), (1, 0, 15), (-1, 15, 2)])
+def test_a_mask_stops_a_twin_that_enters_after_the_object_has_left(step, shown, blank):
+    frames, truth = (each[::step] for each in draw_clip("twin enters later", seed=6))
+    graph = VideoGraph(SEGMENTER, frames, single_shot=True)
+    found = graph.propagate({idx: truth[idx] for idx in (shown, blank)})
+    assert found[::step][13:].sum(axis=(1, 2)).max() < MAX_STRAY * truth[shown].sum()
 
 
 def test_a_corrected_label_holds_against_earlier_keyframes(graph):
