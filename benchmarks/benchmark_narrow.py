@@ -24,10 +24,11 @@ def build_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Print a table of the default settings, the faster ones and SLIC."""
-    dataset = BSDSDataset(build_parser().parse_args(argv).bsds_root, "test").subset(range(N_IMAGES))
+    dataset = BSDSDataset(build_parser().parse_args(argv).bsds_root, "test")
+    dataset = dataset.subset(range(min(N_IMAGES, len(dataset))))
     faster, methods = Segmenter.from_checkpoint(fine_factor=2, n_iter=1), load_methods(["fast", "slic"])
     methods["faster"] = Pretrained("`fine_factor=2, n_iter=1`", lambda *args: faster(*args).labels, {})
-    images = [dataset[idx].image_rgb for idx in range(N_IMAGES)]
+    images = [dataset[idx].image_rgb for idx in range(len(dataset))]
     counts, seconds = measure_times(methods, images, N_SPIXELS, N_ROUNDS)
     asa = {}
     for name, method in methods.items():

@@ -10,8 +10,9 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
-from benchmarks.benchmark_extra_channels import Sample, read_davis
+from benchmarks.benchmark_extra_channels import N_DAVIS_FRAMES, Sample, read_davis
 from lib import cli
 from lib.checkpoints.weights import load_model
 from lib.cli.options import REPO_ROOT
@@ -22,9 +23,21 @@ from lib.runtime.memory import keep_freed_memory
 from ssn_superpixels import Segmenter
 
 EXAMPLES = ("%(prog)s best_composite_model.pth --davis_root DAVIS2016",)
-POS_SCALES, FLOW_SCALES, DEFAULT_FLOW_SCALE = (2.5, 5, 10, 20), (1.5, 5, 15, 45), 15
-TUNING_STEP = 4  # The middle frame of every fourth training video chooses the scales.
+FLOW_SCALES, POS_SCALES = (0.15, 0.5, 1.5, 5, 15), (2.5, 5, 10, 20)
+FIRST_POS_SCALE = 5  # The model was trained with it, and it applies while the flow scale is first chosen.
+N_CORRECTIONS = 2  # of the requested number of superpixels
+TUNING_STEP = 2  # The middle frame of every second training video chooses the scales.
 METRIC = "mean_iou_foreground"
+
+
+class Trial(NamedTuple):
+    """The result of the other model with some settings. The best trial sorts first."""
+
+    gap: float  # the object IoU of `fast_flow` minus its own
+    n_measured: float
+    pos_scale: float
+    flow_scale: float
+    n_requested: int
 
 
 def compare(theirs: Segmenter, samples: Iterable[Sample], n_spixels: int) -> Iterator[Row]:
@@ -50,18 +63,25 @@ def tune(weights: Path, samples: Sequence[Sample], n_spixels: int) -> tuple[Segm
         return Segmenter(loaded.model, scales, fine_factor=1)
 
     @cache
-    def evaluate(pos_scale: float, flow_scale: float) -> tuple[float, float]:
-        rows = list(compare(build(pos_scale, flow_scale), samples, n_spixels))
-        gain, count = (mean(row[name] for row in rows) for name in ("gain", "superpixels"))
-        print(
-            f"scales {pos_scale} and {flow_scale}: {gain:.4f} behind at {count:.0f} superpixels", flush=True
-        )
-        return gain, count
+    def evaluate(pos_scale: float, flow_scale: float, n_requested: int) -> Trial:
+        rows = list(compare(build(pos_scale, flow_scale), samples, n_requested))
+        gap, n_measured = (mean(row[name] for row in rows) for name in ("gain", "superpixels"))
+        print(f"scales {pos_scale} and {flow_scale}: {gap:.4f} behind at {n_measured:.0f} superpixels")
+        return Trial(gap, n_measured, pos_scale, flow_scale, n_requested)
 
-    pos_scale = min(POS_SCALES, key=lambda value: evaluate(value, DEFAULT_FLOW_SCALE))
-    flow_scale = min(FLOW_SCALES, key=lambda value: evaluate(pos_scale, value))
-    _, count = evaluate(pos_scale, flow_scale)
-    return build(pos_scale, flow_scale), round(n_spixels**2 / count)
+    def match_count(pos_scale: float, flow_scale: float) -> Trial:
+        """Correct the request, because a low position scale splits the superpixels into more pieces."""
+        trials = [evaluate(pos_scale, flow_scale, n_spixels)]
+        for _ in range(N_CORRECTIONS):
+            n_requested = round(trials[-1].n_requested * n_spixels / trials[-1].n_measured)
+            trials.append(evaluate(pos_scale, flow_scale, max(n_requested, 1)))
+        return min(trials, key=lambda trial: abs(trial.n_measured - n_spixels))
+
+    best = min(evaluate(FIRST_POS_SCALE, flow_scale, n_spixels) for flow_scale in FLOW_SCALES)
+    best = min(match_count(pos_scale, best.flow_scale) for pos_scale in POS_SCALES)
+    # Both scales compete in the clustering, so the best flow scale can change with the position scale.
+    best = min(evaluate(best.pos_scale, flow_scale, best.n_requested) for flow_scale in FLOW_SCALES)
+    return build(best.pos_scale, best.flow_scale), best.n_requested
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -73,7 +93,7 @@ def build_parser() -> argparse.ArgumentParser:
     text = "compare the models near these numbers of superpixels"
     parser.add_argument("--nspix", type=positive_int, nargs="+", default=[50, 200], help=text)
     text = "evaluate this many evenly spaced frames of each validation video"
-    parser.add_argument("--n_frames", type=positive_int, default=2, help=text)
+    parser.add_argument("--n_frames", type=positive_int, default=N_DAVIS_FRAMES, help=text)
     return parser
 
 

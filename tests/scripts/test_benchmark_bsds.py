@@ -1,9 +1,9 @@
-"""The benchmarks of the curves and of the RGB ablation run on a miniature BSDS500."""
+"""The benchmarks of the curves, the RGB ablation and narrow superpixels run on a miniature BSDS500."""
 
 import numpy as np
 import pytest
 
-from benchmarks import benchmark_ablation, benchmark_curves
+from benchmarks import benchmark_ablation, benchmark_curves, benchmark_narrow
 from lib.evaluation.methods import GRID, FunctionMethod
 
 pytestmark = pytest.mark.benchmark
@@ -41,3 +41,10 @@ def test_every_ablation_changes_the_superpixels(bsds_root, capsys):
     rows = benchmark_ablation.main([f"--bsds_root={bsds_root}", "--nspix=12"])
     assert len(np.unique([row["compactness"] for row in rows])) == 5
     assert "without the boundary detector" in capsys.readouterr().out
+
+
+def test_the_faster_settings_are_compared_at_the_same_number(bsds_root, capsys, monkeypatch):
+    monkeypatch.setattr(benchmark_narrow, "N_SPIXELS", 30)
+    benchmark_narrow.main([f"--bsds_root={bsds_root}"])
+    table = capsys.readouterr().out
+    assert all(f"| `{name}` | 30 |" in table for name in ("fast", "fine_factor=2, n_iter=1"))

@@ -5,7 +5,7 @@ import pytest
 from PIL import Image
 
 import lib
-from benchmarks import benchmark_extra_channels as benchmark, train_control
+from benchmarks import benchmark_extra_channels as benchmark, benchmark_predecessor, train_control
 from helpers import make_quadrants, translated_frames, write_frames
 from lib.checkpoints.weights import shipped_weights
 from lib.preprocessing.flow import check_flow
@@ -85,3 +85,20 @@ def test_the_control_trains_on_pasted_objects_without_flow(davis_root, bsds_root
     assert lib.load_model(tmp_path / "log/best_model.pth").model.n_extra_channels == 0
     crops = run.tasks[0].crops(run.data.train_set)
     assert max(crops[idx]["gt_labels"].max() for idx in range(48)) > 2  # The videos have at most two objects.
+
+
+def test_fast_flow_gets_as_many_superpixels_as_the_predecessor_has_produced(davis_root):
+    theirs = Segmenter.from_checkpoint("small_composite", fine_factor=1)
+    sample = next(benchmark.read_davis(davis_root, davis_root / "both.txt"))
+    (row,) = benchmark_predecessor.compare(theirs, [sample], 23)
+    assert row["superpixels"] == theirs(sample.image_rgb, 23, flow=sample.flow).n_measured != 23
+
+
+def test_the_predecessor_gets_its_best_scales_at_the_wanted_number(monkeypatch):
+    def compare(theirs, samples, n_spixels):
+        gap = abs(theirs.scales.pos_scale - 10) + abs(theirs.scales.extra_scale - 1.5)
+        yield {"gain": gap, "superpixels": 2 * n_spixels}
+
+    monkeypatch.setattr(benchmark_predecessor, "compare", compare)
+    tuned, n_requested = benchmark_predecessor.tune(shipped_weights("small_composite"), [], 50)
+    assert (tuned.scales.pos_scale, tuned.scales.extra_scale, n_requested) == (10, 1.5, 25)
