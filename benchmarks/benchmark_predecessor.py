@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.benchmark_extra_channels import N_DAVIS_FRAMES, Sample, read_davis
+from benchmarks.benchmark_extra_channels import Sample, read_davis
 from lib import cli
 from lib.checkpoints.weights import load_model
 from lib.cli.options import REPO_ROOT
@@ -24,7 +24,7 @@ from ssn_superpixels import Segmenter
 
 EXAMPLES = ("%(prog)s best_composite_model.pth --davis_root DAVIS2016",)
 FLOW_SCALES, POS_SCALES = (0.15, 0.5, 1.5, 5, 15), (2.5, 5, 10, 20)
-FIRST_POS_SCALE = 5  # The model was trained with it, and it applies while the flow scale is first chosen.
+FIRST_POS_SCALE = 5  # The search starts from the default of its training script.
 N_CORRECTIONS = 2  # of the requested number of superpixels
 TUNING_STEP = 2  # The middle frame of every second training video chooses the scales.
 METRIC = "mean_iou_foreground"
@@ -92,8 +92,6 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--davis_root", type=existing_dir, required=True, help=text)
     text = "compare the models near these numbers of superpixels"
     parser.add_argument("--nspix", type=positive_int, nargs="+", default=[50, 200], help=text)
-    text = "evaluate this many evenly spaced frames of each validation video"
-    parser.add_argument("--n_frames", type=positive_int, default=N_DAVIS_FRAMES, help=text)
     return parser
 
 
@@ -102,7 +100,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     args = build_parser().parse_args(argv)
     root = args.davis_root
     training = list(read_davis(root, REPO_ROOT / "trained_models/davis_train.txt", n_frames=1))
-    test = list(read_davis(root, root / "DAVIS/ImageSets/480p/val.txt", n_frames=args.n_frames))
+    test = list(read_davis(root, root / "DAVIS/ImageSets/480p/val.txt"))
     for n_spixels in args.nspix:
         theirs, n_requested = tune(args.weights, training[::TUNING_STEP], n_spixels)
         scales, rows = theirs.scales, list(compare(theirs, test, n_requested))
