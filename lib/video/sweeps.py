@@ -126,11 +126,13 @@ class Sweeper:
         memory = Memory(labeled, self._is_background)
         for exits in self._exits[idx]:
             memory.recall_exits(exits)
-        # The network hesitates to revive an object that no recent frame shows. However, a complete mask that
-        # lacks one of the current objects may show it under a label that has since been corrected.
+        # The network hesitates to revive an object that no recent frame shows. However, a complete mask ahead
+        # that lacks a current object may show it under another label, which must not take over early.
         is_current = torch.from_numpy(given[idx].sum(axis=0) > 0) & ~self._is_background
-        for regions, fractions in labeled[1:]:
-            if self.recalls_hidden or fractions[:, is_current].any(dim=0).all():
+        for other, (regions, fractions) in zip(list(keyframes)[1:], labeled[1:], strict=True):
+            is_behind = direction * (other - idx) < 0
+            shows_all = fractions[:, is_current].any(dim=0).all()
+            if self.recalls_hidden or is_behind or shows_all:
                 memory.keep(regions, fractions)
         return memory
 

@@ -268,6 +268,15 @@ def test_a_mask_stops_a_twin_that_enters_after_the_object_has_left(step, shown, 
     assert found[::step][13:].sum(axis=(1, 2)).max() < MAX_STRAY * truth[shown].sum()
 
 
+@pytest.mark.slow
+def test_a_hidden_object_is_found_again_after_a_keyframe_that_adds_another_one():
+    frames, truth = draw_clip("hidden", seed=7)
+    other = np.zeros(truth.shape[1:], int)
+    other[:8, 70:90] = 2
+    found = VideoGraph(SEGMENTER, frames, single_shot=True).propagate({0: 1 * truth[0], 8: other})
+    assert worst_iou(found[12:] == 1, truth[12:]) > 0.8
+
+
 def test_a_corrected_label_holds_against_earlier_keyframes(graph):
     found = graph.propagate({0: 1 * MASKS[0], 1: 1 * MASKS[1], 2: 2 * MASKS[2]})
     assert worst_iou(found[2:] == 2, MASKS[2:]) > 0.9
