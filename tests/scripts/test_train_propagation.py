@@ -15,8 +15,9 @@ import train_propagation
 from helpers import fails_with, write_frames
 from lib.datasets.davis import read_split
 from lib.runtime.signals import Stop, stop_flag
-from lib.training import propagation, propagation_clips
+from lib.training.propagation import sweeps
 from lib.training.run_folder import read_log
+from lib.training.scenes import propagation_clips
 from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
@@ -65,7 +66,7 @@ def test_short_runs_work_and_improve_on_their_clip(examples, tmp_path):
     scores = []
     for n_steps in (1, 19):
         lib.train_propagator(examples, examples, tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
-        scores.append(propagation.validate(lib.load_propagator(tmp_path / f"{n_steps}.pth"), examples))
+        scores.append(sweeps.validate(lib.load_propagator(tmp_path / f"{n_steps}.pth"), examples))
     assert scores[1] > scores[0]
 
 
@@ -79,7 +80,7 @@ def test_a_signal_leaves_the_log_and_the_best_checkpoint(examples, monkeypatch, 
             signal.raise_signal(signal.SIGTERM)
         return scores[len(outputs) - 1]
 
-    monkeypatch.setattr(propagation, "validate", validate)
+    monkeypatch.setattr(sweeps, "validate", validate)
     with stop_flag.set_by_signals(), pytest.raises(Stop):
         lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=5, seed=0)
     assert torch.equal(lib.load_propagator(tmp_path / "model.pth").output.weight, outputs[1])

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 import lib
-from lib.training.propagation import validate
-from lib.training.propagation_clips import ClipGenerator
+from lib.training.propagation.sweeps import validate
+from lib.training.scenes.propagation_clips import ClipGenerator
 from lib.video.propagator import Propagator
 from scenes import move_disks
 

@@ -15,7 +15,7 @@ from tqdm import trange
 from lib.datasets.base import FileDataset
 from lib.runtime.notices import hides_progress
 from lib.segmenter import Segmenter
-from lib.training.propagation_clips import ClipGenerator
+from lib.training.scenes.propagation_clips import ClipGenerator
 from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, default_flow
 from lib.video.propagation import measure_labels

@@ -23,8 +23,8 @@ from lib.files.atomic import name_failed_write
 from lib.runtime.errors import RunError
 from lib.runtime.signals import stop_flag
 from lib.training.optimizers import build_optimizers, learning_rate
-from lib.training.propagation_examples import Example, choose_objects, vary_features
-from lib.training.propagation_loss import TERM_WEIGHTS, compute_terms, soft_iou
+from lib.training.propagation.examples import Example, choose_objects, vary_features
+from lib.training.propagation.loss import TERM_WEIGHTS, compute_terms, soft_iou
 from lib.training.recipe import Recipe
 from lib.video.memory import EXIT_MARGIN, Memory, Reference
 from lib.video.propagator import Propagator

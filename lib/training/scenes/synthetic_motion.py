@@ -16,7 +16,7 @@ from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.preprocessing.image import Neighbors
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.training.augmentation import compress, recolor
-from lib.training.clips import (
+from lib.training.scenes.clips import (
     Clip,
     add_noise,
     degrade,

@@ -14,7 +14,7 @@ import cv2
 import numpy as np
 
 from lib.datasets.base import FileDataset
-from lib.training.clips import (
+from lib.training.scenes.clips import (
     Clip,
     degrade,
     draw_log_uniform,
@@ -26,7 +26,7 @@ from lib.training.clips import (
     walk,
     warp,
 )
-from lib.training.synthetic_motion import choose_segments
+from lib.training.scenes.synthetic_motion import choose_segments
 
 Range = tuple[float, float]
 

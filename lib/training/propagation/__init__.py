@@ -1,0 +1,1 @@
+"""Train the network that propagates masks: its examples, its loss and its sweeps."""

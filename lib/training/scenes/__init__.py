@@ -1,0 +1,1 @@
+"""Generate annotated training scenes from real images and videos. These modules need OpenCV."""
