@@ -5,13 +5,17 @@ All labels share the weights, so it follows any number of objects. R is the numb
 labels, and K the number of labels that are candidates for a region.
 """
 
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.networks.detector import ContourNetwork
+from lib.runtime.defaults import PROPAGATION_WEIGHTS
+from lib.runtime.errors import InputError
 from lib.video.memory import Reference, References, Sightings, sample_regions
 from lib.video.region_tensors import Links, Regions
 
@@ -149,6 +153,27 @@ class Propagator(nn.Module):
     def _classify(self, hidden: Tensor, prior: Tensor) -> Tensor:
         """Return the probabilities of the candidates, (K, R)."""
         return (prior + 2 * self.output(hidden)[..., 0]).softmax(dim=0)
+
+
+def load_propagator(path: Path | str | None = None) -> Propagator:
+    """Load a result of train_propagation.py onto the CPU, or else the pretrained network.
+
+    Raises `InputError` if the file is missing or damaged, or holds another network.
+    """
+    path = PROPAGATION_WEIGHTS if path is None else path
+    weights = read_checkpoint(path)["weights"]
+    check_finite(weights, path)
+    # Neither the default device nor the random generator of the caller is involved.
+    with torch.device("cpu"), torch.random.fork_rng(devices=[]):
+        network = Propagator().float()
+    stored = weights.get(name := "encoder.0.weight")
+    if stored is not None and stored.shape[1:] == (network.get_parameter(name).shape[1] - N_SIGHTING_INPUTS,):
+        weights[name] = F.pad(stored, (0, N_SIGHTING_INPUTS))  # Version 1.17.0 did not have these inputs.
+    try:
+        network.load_state_dict(weights)
+    except RuntimeError as error:
+        raise InputError(f"{path} is not a propagation network; train_propagation.py writes one") from error
+    return network.requires_grad_(False)
 
 
 def _mlp(n_inputs: int, n_hidden: int, n_outputs: int) -> nn.Sequential:
