@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.networks.detector import ContourNetwork
+from lib.networks.on_regions import mlp
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
 from lib.runtime.errors import InputError
 from lib.video.memory import Reference, References, Sightings, sample_regions
@@ -65,11 +66,11 @@ class Propagator(nn.Module):
         super().__init__()
         self.project = nn.Linear(sum(ContourNetwork.N_STAGE_CHANNELS[1:]), N_CONTEXT, bias=False)
         self.match_log_weights = nn.Parameter(torch.tensor(_MATCH_WEIGHTS).log())
-        self.link_gates = _mlp(_N_LINK_INPUTS, _N_HIDDEN // 2, _N_OVERLAPS)
-        self.edge_affinities = _mlp(_N_EDGE_INPUTS, _N_HIDDEN // 2, _N_ROUNDS)
-        self.encoder = _mlp(_N_CUE_INPUTS + _N_GEOMETRY_INPUTS + N_SIGHTING_INPUTS, _N_HIDDEN, _N_HIDDEN)
+        self.link_gates = mlp(_N_LINK_INPUTS, _N_HIDDEN // 2, _N_OVERLAPS)
+        self.edge_affinities = mlp(_N_EDGE_INPUTS, _N_HIDDEN // 2, _N_ROUNDS)
+        self.encoder = mlp(_N_CUE_INPUTS + _N_GEOMETRY_INPUTS + N_SIGHTING_INPUTS, _N_HIDDEN, _N_HIDDEN)
         n_round_inputs = _N_HIDDEN + _N_DIFFUSION_INPUTS + _N_OBJECT_INPUTS
-        self.rounds = nn.ModuleList(_mlp(n_round_inputs, _N_HIDDEN, _N_HIDDEN) for _ in range(_N_ROUNDS))
+        self.rounds = nn.ModuleList(mlp(n_round_inputs, _N_HIDDEN, _N_HIDDEN) for _ in range(_N_ROUNDS))
         self.output = nn.Linear(_N_HIDDEN, 1)
         nn.init.orthogonal_(self.project.weight, gain=2.4)  # This keeps distances about as they are.
         nn.init.zeros_(self.output.weight)  # An untrained network returns the prior.
@@ -174,10 +175,6 @@ def load_propagator(path: Path | str | None = None) -> Propagator:
     except RuntimeError as error:
         raise InputError(f"{path} is not a propagation network; train_propagation.py writes one") from error
     return network.requires_grad_(False)
-
-
-def _mlp(n_inputs: int, n_hidden: int, n_outputs: int) -> nn.Sequential:
-    return nn.Sequential(nn.Linear(n_inputs, n_hidden), nn.ReLU(inplace=True), nn.Linear(n_hidden, n_outputs))
 
 
 def _compare_regions(one: Regions, other: Regions, pairs: Tensor) -> Tensor:

@@ -11,12 +11,11 @@ from typing import Self
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from lib.encoding.encoder import Context, PixelMaps
-from lib.networks.detector import ContourNetwork
+from lib.encoding.encoder import PixelMaps
+from lib.networks.on_regions import sample_context
 from lib.optflow.consistency import find_origins, find_targets, zero_unknown
 from lib.postprocessing.connectivity import OUTSIDE, find_components, label_of_regions
 from lib.postprocessing.doubling import Doubling
@@ -68,13 +67,15 @@ class FrameRegions:
             features=None,
         )
         centers = average_maps(graph, np.indices(graph.leaves.shape))
+        with torch.no_grad(), torch.autocast("cpu", enabled=False):
+            context = project(sample_context(maps.context, centers)).half().numpy()
         return cls(
             graph,
             maps.factor,
             small_rgb=average_blocks(maps.picture.original_rgb, maps.factor),
             steps=None if maps.steps is None else maps.steps.astype(np.float16),
             centers=centers,
-            context=_sample_context(maps.context, centers, project),
+            context=context,
             forward=np.zeros_like(centers),
             backward=np.zeros_like(centers),
             contrast=contrast,
@@ -173,17 +174,3 @@ def average_maps(graph: RegionGraph, maps: Iterable[np.ndarray]) -> np.ndarray:
     """Return the mean of C maps (h, w) in each region, (R, C) float32."""
     means = [np.bincount(graph.leaves.ravel(), values.ravel()) / graph.sizes for values in maps]
     return np.stack(means, axis=1).astype(np.float32)
-
-
-@torch.no_grad()
-@torch.autocast("cpu", enabled=False)
-def _sample_context(context: Context, centers: np.ndarray, project: Projection) -> np.ndarray:
-    """Sample each stage of the detector at the centers of the regions, normalize it, and project them all."""
-    widths = ContourNetwork.N_STAGE_CHANNELS[1:]
-    stages = torch.from_numpy(np.zeros((len(centers), sum(widths)), np.float32))  # Missing stages stay 0.
-    for stage, (features, stride) in zip(stages.split(widths, dim=1), context, strict=False):
-        grid = (2 * centers / stride + 1) / features.shape[2:] - 1
-        grid_xy = torch.from_numpy(grid).float().flip(1)[None, None]
-        sampled = F.grid_sample(features.cpu().float(), grid_xy, padding_mode="border", align_corners=False)
-        stage.copy_(F.normalize(sampled[0, :, 0].T))
-    return project(stages).half().numpy()

@@ -1,13 +1,8 @@
 """Train the propagation network on its own predictions, so that it learns to recover from its errors."""
 
-import json
-import logging
-import math
-import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import fmean
@@ -18,28 +13,21 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from lib.checkpoints.weights import save_checkpoint
-from lib.files.atomic import name_failed_write
 from lib.runtime.errors import RunError
-from lib.runtime.signals import stop_flag
-from lib.training.optimizers import build_optimizers, learning_rate
+from lib.training.optimizers import build_optimizers
 from lib.training.propagation.examples import Example, choose_objects, vary_features
 from lib.training.propagation.loss import TERM_WEIGHTS, compute_terms, soft_iou
 from lib.training.recipe import Recipe
+from lib.training.streams import train_on_streams
 from lib.video.memory import EXIT_MARGIN, Memory, Reference
 from lib.video.propagator import Propagator
 from lib.video.region_tensors import Links, Regions, to_tensor
 
-logger = logging.getLogger(__name__)
-
 _Described = TypeVar("_Described", Regions, Reference)
 
-# Consecutive steps of one sweep are too similar, so each batch continues a few of many sweeps.
-_N_SWEEPS, _BATCH_SIZE = 40, 2
-_RECIPE = Recipe(optimizer="muon", learning_rate=8e-3, warmup_share=0.03)
+_N_SWEEPS = 40
+_RECIPE = Recipe(optimizer="muon", learning_rate=8e-3, warmup_share=0.03, batch_size=2)
 _PROJECTION_FACTOR = 0.1  # of the learning rate; the projection has most of the weights, and could overfit
-_MAX_GRADIENT_NORM = 1.0
-_N_REPORTS = 6  # in a run
 
 # Each sweep draws one of these values.
 _STARTS = 0, 1, 2  # frames that it skips
@@ -62,60 +50,18 @@ _SEARCH_DISTANCE = 4  # radii; standard deviation of the distance that the objec
 _MAX_SEARCH_LABELS = 6  # In a crowd, appearance cannot identify an object.
 
 
-@contextmanager
-def _without_denormals() -> Iterator[None]:
-    """Round denormal numbers to 0. Tiny gradients would otherwise take a third of the time."""
-    torch.set_flush_denormal(True)
-    try:
-        yield
-    finally:
-        torch.set_flush_denormal(False)
-
-
-@_without_denormals()
 def train_propagator(
     train: Sequence[Example], val: Sequence[Example], out: Path, *, n_steps: int, seed: int
 ) -> None:
-    """Train a new network on the CPU, and keep the weights with the best validation score in the file `out`.
-
-    The loss terms and the scores are logged to a file of the same name with the extension .jsonl.
-    """
+    """Train a new network on the CPU, and save it to the file `out`; see `train_on_streams`."""
     if not any(each.find_objects([0, -1]).size for each in train):
         raise RunError("no training clip shows an object; raise `n_clips`")
     torch.manual_seed(seed)
     network, rng, recipe = Propagator(), np.random.default_rng(seed), replace(_RECIPE, n_steps=n_steps)
     optimizers = _build_optimizers(network, recipe)
     sweeps = [_draw_losses(network, train, rng) for _ in range(_N_SWEEPS)]
-    history: dict[str, list[float]] = defaultdict(list)
-    start, best_score = time.perf_counter(), -math.inf
-    for step in range(1, n_steps + 1):
-        stop_flag.raise_if_set()
-        network.zero_grad()
-        for idx in rng.choice(_N_SWEEPS, _BATCH_SIZE, replace=False):
-            terms = next(sweeps[idx])
-            loss = torch.stack([TERM_WEIGHTS[name] * term for name, term in terms.items()]).sum()
-            loss.backward()
-            for name, value in {"loss": loss, **terms}.items():
-                history[name].append(value.item())
-        if not nn.utils.clip_grad_norm_(network.parameters(), _MAX_GRADIENT_NORM).isfinite():
-            raise RunError(f"the gradient is not finite in step {step}; try another `seed`")
-        for optimizer in optimizers:
-            (group,) = optimizer.param_groups
-            group["lr"] = group["rate_factor"] * learning_rate(recipe, step - 1)
-            optimizer.step()
-
-        if step % math.ceil(n_steps / _N_REPORTS) == 0 or step == n_steps:
-            score = validate(network, val)
-            if score >= best_score:
-                best_score = score
-                save_checkpoint({"weights": network.state_dict(), "step": step, "score": score}, out)
-            means = {name: fmean(values) for name, values in history.items()}
-            history.clear()
-            with name_failed_write(log := out.with_suffix(".jsonl")), log.open("a") as file:
-                file.write(json.dumps({"step": step, **means, "score": score}) + "\n")
-            losses = ", ".join(f"{name} {value:.3f}" for name, value in means.items())
-            text = "step %d of %d: %s, validation J %.3f, %.0f s"
-            logger.info(text, step, n_steps, losses, score, time.perf_counter() - start)
+    score = partial(validate, network, val)
+    train_on_streams(network, optimizers, sweeps, TERM_WEIGHTS, score, recipe=recipe, rng=rng, out=out)
 
 
 @torch.no_grad()
