@@ -99,7 +99,7 @@ def load_checked_model(args: argparse.Namespace) -> lib.LoadedModel:
                 f"--davis_optflow_folder is for a composite model, but {args.weights} is a base model"
             )
         return loaded
-    if lib.reads_flow(loaded.model, loaded.scales) and not args.davis_root:
+    if loaded.model.inputs.is_flow and not args.davis_root:
         advice = "give --davis_root, or train on your own videos with --choose_settings"
         raise InputError(f"{args.weights} is a composite model for optical flow; {advice}")
     args.comp_model_weights, args.deepfdim, args.optflow_deepfdim = args.weights, None, None

@@ -99,7 +99,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
         else:
             images.dataset.extras = cli.check_channels(args, composite, images.dataset.extras)
         models = {"base": choose_base(args, composite), "composite": (args.comp_model_weights, composite)}
-    n_channels = composite.model.n_extra_channels if composite else images.dataset[0].extra.shape[2]
+    n_channels = composite.model.inputs.n_channels if composite else images.dataset[0].extra.shape[2]
     return evaluate_models(args, models, [images], partial(lib.load_model, n_extra_channels=n_channels))
 
 

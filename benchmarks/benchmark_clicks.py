@@ -25,7 +25,6 @@ from benchmarks.frame_flow import estimate_frame_flow
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.davis import read_split
-from lib.preprocessing.network_input import reads_flow
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
 from ssn_superpixels import Segmenter, Superpixels
 
@@ -203,7 +202,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[list[float]]]:
     except ValueError as error:
         parser.error(str(error))
     segmenter = Segmenter.from_checkpoint(args.weights)
-    with_flow = reads_flow(segmenter.model, segmenter.scales)
+    with_flow = segmenter.model.inputs.is_flow
     if with_flow and args.images:
         parser.error("a flow model needs the neighboring frames; use --davis_root instead of --images")
     results: dict[str, list[list[float]]] = {"select": []}

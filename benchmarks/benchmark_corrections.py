@@ -22,7 +22,6 @@ from lib import cli
 from lib.cli.types import existing_dir, positive_int, weight_file
 from lib.files.images import read_image
 from lib.interactive import ObjectSelector
-from lib.preprocessing.network_input import reads_flow
 from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS
 from ssn_superpixels import Segmenter, VideoGraph
 
@@ -48,7 +47,7 @@ def score_video(
     segmenter, first = Segmenter.from_checkpoint(weights), np.asarray(Image.open(label_files[0]))
     graph = VideoGraph(segmenter, [*map(read_image, frames)])
     propagated = graph.propagate({0: first}, ignore_label=VOID_LABEL)
-    with_flow = reads_flow(segmenter.model, segmenter.scales)
+    with_flow = segmenter.model.inputs.is_flow
     for idx in range(every, len(frames), every):
         flow = estimate_frame_flow(frames, idx, weights) if with_flow else None
         regions = segmenter(read_image(frames[idx]), N_SPIXELS, flow=flow)

@@ -108,7 +108,7 @@ def evaluate(weights: Path | str, samples: Sequence[Sample], metric: str) -> flo
     """Return the mean score of a model over the frames."""
     segmenter, scores = Segmenter.from_checkpoint(weights), []
     for sample in samples:
-        flow = sample.flow if segmenter.model.n_extra_channels else None
+        flow = sample.flow if segmenter.model.inputs.n_channels else None
         labels = segmenter(sample.image_rgb, N_SPIXELS, flow=flow).labels
         (result,) = score_label_maps([labels], sample.image_rgb, [sample.gt_labels], [metric])
         scores.append(result.pairs[0][metric])

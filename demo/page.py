@@ -43,7 +43,7 @@ class Page:
         lib.load_model(base)  # A wrong checkpoint is reported before the server starts.
         loaded = lib.load_model(composite)
         self.weights = {RGB: base, DEPTH: base, FLOW: str(DEFAULT_COMPOSITE_WEIGHTS)}
-        self.weights[FLOW if lib.reads_flow(loaded.model, loaded.scales) else DEPTH] = composite
+        self.weights[FLOW if loaded.model.inputs.is_flow else DEPTH] = composite
 
     def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
         """Apply an edit to the marks of a visitor, and update the widgets whose state has changed."""

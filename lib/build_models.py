@@ -10,7 +10,7 @@ from typing import Any
 from lib.checkpoints.weights import LoadedModel, add_contours, load_model
 from lib.evaluation.methods import have_same_weights
 from lib.plan import MergeSettings
-from lib.preprocessing.network_input import InputScales, reads_flow
+from lib.preprocessing.network_input import InputScales
 from lib.runtime.defaults import (
     BASE,
     COMPOSITE,
@@ -97,7 +97,7 @@ def load_initial_composite(path: Path, base_path: Path, *, takes_flow: bool, **a
     if loaded.kind != COMPOSITE:
         advice = "give it as `base_model_weights` to train a new composite on top of it"
         raise InputError(f"`init_weights` {path} is a base model, not a composite; {advice}")
-    if reads_flow(loaded.model, loaded.scales) != takes_flow:
+    if loaded.model.inputs.is_flow != takes_flow:
         theirs = (loaded.scales.extra_name or "scalar channels") if takes_flow else "optical flow"
         ours = "optical flow" if takes_flow else "the scalar channels of `extra` or `extra_bands`"
         raise InputError(f"`init_weights` {path} takes {theirs} as input, but the run trains on {ours}")

@@ -17,10 +17,10 @@ from torch import Tensor
 from lib.checkpoints.state_dicts import describe_state_dict, reject_layer_state
 from lib.checkpoints.tensors import encode_safetensors, read_safetensors
 from lib.files.atomic import atomic_path
-from lib.legacy.checkpoints import upgrade_arguments
+from lib.legacy.checkpoints import upgrade_arguments, upgrade_inputs
 from lib.networks.detector import ContourNetwork
 from lib.plan import MergeSettings
-from lib.preprocessing.network_input import InputScales, reads_flow
+from lib.preprocessing.network_input import InputScales
 from lib.runtime.defaults import (
     BASE,
     COMPOSITE,
@@ -79,15 +79,12 @@ class LoadedModel(NamedTuple):
         """The kind of model: "base", "composite", or "none" without a network. Adapted models are bases."""
         if isinstance(self.model, SSNPix):
             return NO_NETWORK
-        return COMPOSITE if self.model.n_extra_channels else BASE
+        return COMPOSITE if self.model.inputs.n_channels else BASE
 
     def settings(self) -> dict[str, Any]:
         """Return all settings in plain types, as a checkpoint stores them."""
-        model_args = {"class": self.model.stored_name, **self.model.config()}
-        if self.kind == COMPOSITE:
-            model_args["takes_flow"] = reads_flow(self.model, self.scales)
         settings = {
-            "model_args": model_args,
+            "model_args": {"class": self.model.stored_name, **self.model.config()},
             "input_args": {name: value for name, value in self.scales._asdict().items() if value is not None},
             "merge_args": {name: dict(values) for name, values in self.merging._asdict().items()},
         }
@@ -180,7 +177,7 @@ def _rebuild(path: Path | str) -> LoadedModel:
         with torch.device("cpu"), torch.random.fork_rng(devices=[]):
             model = model_class(**arguments).float()
         model.load_state_dict(weights)
-        extra_scale = {"extra_scale": DEFAULT_OPTFLOW_SCALE} if model.n_extra_channels else {}
+        extra_scale = {"extra_scale": DEFAULT_OPTFLOW_SCALE} if model.inputs.n_channels else {}
         scales = InputScales(**{**extra_scale, **checkpoint.get("input_args", {})})
         merging = MergeSettings(**checkpoint.get("merge_args", {}))
     except (KeyError, TypeError, ValueError, RuntimeError) as error:
@@ -190,6 +187,7 @@ def _rebuild(path: Path | str) -> LoadedModel:
         raise InputError(
             f"{path} does not match the architecture in model.py; {advice} ({reason})"
         ) from error
+    upgrade_inputs(model, scales)
     model = model.eval().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     return LoadedModel(model, scales, checkpoint.get("base_sha256"), merging)
 

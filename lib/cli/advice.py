@@ -36,7 +36,7 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
             "nothing was trained, because this run had already ended; to train on the new images, choose "
             "another `out_dir`"
         )
-    weights, with_extra = args.out_dir / "best_model.pth", training.model.n_extra_channels > 0
+    weights, with_extra = args.out_dir / "best_model.pth", training.model.inputs.n_channels > 0
     if not training.gains:
         command = inference_command(args, training, weights, with_extra=with_extra)
         return f"the gain of {weights} is unknown, because the run has no validation score: {command}"

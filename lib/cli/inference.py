@@ -339,7 +339,7 @@ def asks_for_flow(args: argparse.Namespace) -> bool:
 def segment_with_channels(args: argparse.Namespace) -> lib.RunSummary | lib.VideoSummary:
     """Segment with `--comp_model_weights`. If that is a base model, it takes flow or the given channels."""
     loaded = lib.load_model(args.comp_model_weights, n_learned_features=args.deepfdim)
-    if loaded.model.n_extra_channels:
+    if loaded.model.inputs.n_channels:
         return segment_inputs(args, load_composite(args), args.comp_model_weights)
     return segment_inputs(args, loaded, args.comp_model_weights, with_flow=channel_options(args) is None)
 
@@ -355,8 +355,8 @@ def segment_inputs(
     cannot be written or one of several images failed.
     """
     logged.clear()  # A new run repeats its warnings.
-    channels, takes_flow = channel_options(args), lib.reads_flow(loaded.model, loaded.scales)
-    if not loaded.model.n_extra_channels and channels is None:
+    channels, takes_flow = channel_options(args), loaded.model.inputs.is_flow
+    if not loaded.model.inputs.n_channels and channels is None:
         takes_flow = with_flow or asks_for_flow(args)
     if not takes_flow and (args.flow is not None or args.optflow_data or args.save_flow):
         raise InputError("--flow, --optflow_data and --save_flow cannot be combined with extra channels")

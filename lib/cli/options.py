@@ -389,7 +389,7 @@ def load_composite(args: argparse.Namespace) -> lib.LoadedModel:
         path, kind=COMPOSITE, n_learned_features=args.deepfdim, n_extra_features=args.optflow_deepfdim
     )
     scales, is_given = loaded.scales, channel_options(args) is not None
-    if lib.reads_flow(loaded.model, scales):
+    if loaded.model.inputs.is_flow:
         if is_given:
             text = (
                 f"{path} takes optical flow as input, not --extra channels; use the default model for these"
@@ -419,10 +419,10 @@ def check_channels(
     args: argparse.Namespace, loaded: lib.LoadedModel, extras: Sequence[lib.ChannelFiles]
 ) -> Sequence[lib.ChannelFiles]:
     """Return extra channels as the model takes them; raise `InputError` if it needs another number."""
-    if not loaded.model.n_extra_channels:  # A base model takes any number.
+    if not loaded.model.inputs.n_channels:  # A base model takes any number.
         return extras
     name = f"{args.comp_model_weights} ({loaded.scales.extra_name or 'extra channels'})"
-    return lib.match_channels(extras, loaded.model.n_extra_channels, name)
+    return lib.match_channels(extras, loaded.model.inputs.n_channels, name)
 
 
 def open_segmenter(

@@ -99,7 +99,7 @@ def measure_overlap(model: SuperpixelModel) -> int | None:
     for overlap in _OVERLAPS:
         top, bottom = _ALIGNMENT, 2 * _ALIGNMENT + 2 * overlap
         height = bottom + _ALIGNMENT + 1  # An odd height reveals upsampling that stretches a map.
-        size = 1, N_BASE_CHANNELS + model.n_extra_channels, height, _ALIGNMENT
+        size = 1, N_BASE_CHANNELS + model.inputs.n_channels, height, _ALIGNMENT
         channels = 10 * torch.randn(size, generator=generator, dtype=weight.dtype, device="cpu")
         channels = to_device(channels, weight.device)
         with full_precision(weight.device):

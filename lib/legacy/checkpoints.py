@@ -4,7 +4,7 @@ from typing import Any
 
 from lib.checkpoints.state_dicts import measure_published_sizes
 from lib.legacy import composite
-from lib.runtime.defaults import N_FLOW_CHANNELS
+from lib.preprocessing.network_input import InputScales
 from model import CompositeSSNModel, SSNModel, SuperpixelModel
 
 
@@ -20,13 +20,14 @@ def upgrade_arguments(checkpoint: dict[str, Any]) -> tuple[type[SuperpixelModel]
         arguments["resizes_last"] = arguments["with_contours"]
     if "n_extra_channels" not in arguments:
         return SSNModel, arguments
-
-    # Other channels than flow have a name or are standardized. In the oldest files, only the count differs.
-    scales = checkpoint.get("input_args", {})
-    is_unnamed = scales.get("extra_mean") is None and scales.get("extra_name") is None
-    arguments.setdefault("takes_flow", is_unnamed and arguments["n_extra_channels"] == N_FLOW_CHANNELS)
     if arguments.get("n_descriptors", 0) > 0:
         return composite.CompositeSSNModel, arguments
     for name in ("n_descriptors", "with_foreground"):
         arguments.pop(name, None)
     return CompositeSSNModel, arguments
+
+
+def upgrade_inputs(model: SuperpixelModel, scales: InputScales) -> None:
+    """Mark four named or standardized channels as scalar. Earlier files and programs omit `takes_flow`."""
+    if isinstance(model, CompositeSSNModel) and (scales.extra_mean or scales.extra_name):
+        model.takes_flow = False

@@ -8,7 +8,7 @@ from torch import Tensor
 from lib.legacy.boundary_network import ExtraContourNetwork
 from lib.networks.layers import resize_like
 from lib.preprocessing.network_input import Window
-from model import CompositeSSNModel as ReferenceComposite, FeatureExtractor
+from model import CompositeSSNModel as ReferenceComposite, FeatureExtractor, ModelInputs
 
 _N_HIDDEN, _STRIDE = 16, 4  # of the second feature network
 
@@ -37,7 +37,10 @@ class CompositeSSNModel(ReferenceComposite):
     with_foreground: bool = False
 
     stored_name = "composite_1_8"
-    takes_descriptors = True
+
+    @property
+    def inputs(self) -> ModelInputs:
+        return super().inputs._replace(is_described=True)
 
     def _add_extra_networks(self) -> None:
         self.extra_contours = ExtraContourNetwork(self.n_descriptors, with_foreground=self.with_foreground)

@@ -64,7 +64,7 @@ class DescribedCrops(TrainingCrops):
     ) -> None:
         super().__init__(dataset, recipe, factor=factor)
         self.settings, self.is_flow = model.pipeline, is_flow
-        self.n_extra_channels = model.n_extra_channels
+        self.n_extra_channels = model.inputs.n_channels
 
     def draw_image(self, sample_idx: int) -> SegmentedImage:
         image = super().draw_image(sample_idx)
@@ -97,7 +97,7 @@ class ExtraContourCrops(TrainingCrops):
         super().__init__(dataset, recipe)
         self.settings, self.is_flow = model.pipeline, is_flow
         self.with_foreground = model.with_foreground
-        self.n_vector_channels = model.n_extra_channels * (1 if is_flow else 2)
+        self.n_vector_channels = model.inputs.n_channels * (1 if is_flow else 2)
         self.detector = copy.deepcopy(model.contours).cpu().eval() if model.contours else None
         self.cache: dict[int, np.ndarray] = {}
         n_used, n_bytes = min(len(dataset), recipe.n_steps * recipe.boundary_crops * n_ranks()), 0

@@ -26,10 +26,10 @@ from lib.encoding.strips import split_for_features
 from lib.legacy.rank_descriptors import NetworkInput, describe_ranks
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
-from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.resampling import average_blocks, upsample_cells
 from lib.runtime.device import full_precision, to_device
 from lib.runtime.errors import InputError
+from model import ModelInputs
 
 # On parallax and on camouflaged objects, the boundary network of a flow model is not confident. This power of
 # its confidence, relative to `PipelineSettings.full_confidence`, then all but removes what it has learned.
@@ -58,10 +58,8 @@ class GatedEncoder(Encoder):
             described, motion = self._describe_own(small, factor)
             trust = described.reliability if self.weight > 0 else 0.0
             speed = motion.cues(settings) if motion is not None and trust > 0 else None
-            skipped = None if speed is None else "flow"
-            guidance = describe_channels(
-                picture, small, factor, settings, weight=self.weight, skipped=skipped
-            )
+            raw = ModelInputs() if speed is None else self.model.inputs._replace(is_described=False)
+            guidance = describe_channels(picture, small, factor, settings, raw, self.weight)
         is_guided = trust > 0 or bool(guidance.cues)
         contours = self._detect(group, plan)[0][0] if plan.with_contours else None
         if contours is not None and trust > 0:
@@ -91,7 +89,7 @@ class GatedEncoder(Encoder):
 
     def _describe_own(self, small: Picture, factor: int) -> tuple[NetworkInput, Motion | None]:
         """Describe the channels that the model was trained on. Flow also has a `Motion`."""
-        if reads_flow(self.model, self.scales) and small.flow is not None:
+        if self.model.inputs.is_flow and small.flow is not None:
             motion = describe_flow(small.flow, TRAINED_FIT)
             return describe_motion(motion, small.shape), motion
         assert small.extra is not None

@@ -44,9 +44,9 @@ def reads_flow(model: nn.Module, scales: InputScales) -> bool:
 
 def check_channel_count(model: nn.Module, n_given: int) -> None:
     """Raise an InputError unless a composite model takes this many extra channels."""
-    if n_given != model.n_extra_channels:
+    if n_given != model.inputs.n_channels:
         raise InputError(
-            f"the model reads {model.n_extra_channels} extra channels, but the image has {n_given}"
+            f"the model reads {model.inputs.n_channels} extra channels, but the image has {n_given}"
         )
 
 
@@ -164,7 +164,7 @@ def model_input(
     top, height = window or (0, image_lab.shape[2])
     scale = pixel_pos_scale((height, image_lab.shape[3]), n_spixels, scales.pos_scale)
     channels = [scales.color_scale * image_lab, scale * pixel_positions(image_lab, top=top)]
-    if model.n_extra_channels and not (extra is None and model.takes_descriptors):
+    if model.inputs.n_channels and not (extra is None and model.inputs.is_described):
         check_channel_count(model, 0 if extra is None else extra.shape[1])
         assert extra is not None
         if scales.extra_scale is None:

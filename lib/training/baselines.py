@@ -36,7 +36,7 @@ def choose_baselines(
     baselines = []
     if initial is not None:
         baselines.append(Baseline(initial, needs_significance=not isinstance(model, CompositeSSNModel)))
-    if model.n_extra_channels:
+    if model.inputs.n_channels:
         base = base or model.colour_alone()
         baselines += [Baseline(base, name=RGB_ALONE), Baseline(base, name=TRAINING_FREE, with_extra=True)]
     if with_default_flow:

@@ -25,7 +25,6 @@ from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import Flow, FrameFlow, check_flow
 from lib.preprocessing.image import Array, Focus, Neighbors
 from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.resampling import average_blocks, middle_of_blocks
 from lib.preprocessing.scaling import ValueRange, show_image, to_uint8
@@ -172,7 +171,7 @@ class Tracker:
             self._contrast = VideoContrast()
             image = self._contrast.update(image)
         inputs = Inputs(image, extra=extra, within=within, focus=focus, value_range=value_range)
-        if reads_flow(self._segmenter.model, self._segmenter.scales):  # It assumes a constant velocity.
+        if self._segmenter.model.inputs.is_flow:  # It assumes a constant velocity.
             backward = np.zeros((*image.shape, 2), np.float32) if step is None else step[..., 2:]
             neighbors = Neighbors(previous=None if step is None else self._previous_raw)
             inputs = replace(inputs, flow=FrameFlow(np.concatenate([-backward, backward], axis=2), neighbors))
