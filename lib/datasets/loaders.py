@@ -1,5 +1,6 @@
 """Load images in worker processes."""
 
+import math
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -29,9 +30,10 @@ def start_loader(dataset: Any, n_workers: int, **options: Any) -> Iterator[Any]:
 
 
 def usable_workers(n_workers: int) -> int:
-    """Limit a number of workers to the cores that this process may use.
+    """Limit a number of workers to the available cores, which the ranks on a machine share.
 
     More workers are slower, and PyTorch warns about them. The samples do not depend on the number of workers.
     """
     n_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return min(n_workers, n_cores or 1)
+    n_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    return min(n_workers, math.ceil((n_cores or 1) / n_local_ranks))

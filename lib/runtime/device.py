@@ -155,17 +155,16 @@ def resolve_device(name: str) -> torch.device:
         found = f"{n_devices} {device.type.upper()} devices"
         raise InputError(f"{name}: this machine has {found}{needed}", parameter="device")
     if device.type == "cuda":
-        try:  # CUDA is also "available" if this build of PyTorch has no kernels for the GPU.
+        try:  # CUDA is also "available" if the GPU is busy, or if PyTorch or cuDNN has no kernels for it.
             torch.cuda.set_device(idx)
-            torch.ones(1, device=device).item()
-        except RuntimeError as error:
-            if "no kernel image" not in str(error):
-                raise
-            problem = f"PyTorch {torch.__version__} has no kernels for {torch.cuda.get_device_name(idx)}"
+            ones = torch.ones(8, 8, 3, 3, device=device)
+            torch.conv2d(ones, ones).sum().item()
+        except (RuntimeError, torch.cuda.DeferredCudaCallError) as error:
+            reason = str(error).strip().partition("\n")[0]
+            problem = f'PyTorch {torch.__version__} cannot compute on the GPU ("{reason}")'
             if not is_automatic:
-                text = f"{name}: {problem}; install a build that supports this GPU, or use cpu"
-                raise InputError(text, parameter="device") from error
-            logger.warning("%s, so the CPU is used; install a build that supports this GPU", problem)
+                raise InputError(f"{name}: {problem}; use cpu", parameter="device") from error
+            logger.warning("%s, so the CPU is used", problem)
             return torch.device("cpu")
     check_device(device)
     return torch.device(device.type, idx)

@@ -115,17 +115,33 @@ def test_device_precision_and_workers():
     assert 1 <= usable_workers(10_000) <= os.cpu_count()
 
 
-def test_a_gpu_without_kernels_is_not_used(monkeypatch, caplog):
-    def launch(*_, **__):
-        raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
+def test_the_ranks_of_a_machine_share_its_cores(monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
+    assert [usable_workers(count) for count in (0, 1, 4)] == [0, 1, 2]
 
-    answers = {"is_available": True, "device_count": 1, "set_device": None, "get_device_name": "Tesla P100"}
-    for name, answer in answers.items():
+
+@pytest.mark.parametrize(
+    ("function", "reason"),
+    [
+        ("torch.ones", "CUDA error: no kernel image is available for execution on the device"),
+        ("torch.ones", "HIP error: invalid device function"),
+        ("torch.cuda.set_device", "CUDA error: out of memory"),
+        ("torch.conv2d", "GET was unable to find an engine to execute this computation"),
+    ],
+)
+def test_a_gpu_that_cannot_compute_is_not_used(function, reason, monkeypatch, caplog):
+    def fail(*_, **__):
+        raise RuntimeError(f"{reason}\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1")
+
+    for name, answer in {"is_available": True, "device_count": 1, "set_device": None}.items():
         monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
-    monkeypatch.setattr(torch, "ones", launch)
+    monkeypatch.setattr(torch, "ones", lambda *shape, device: torch.zeros(shape))
+    assert resolve_device("auto") == torch.device("cuda:0")
+    monkeypatch.setattr(function, fail)
     assert resolve_device("auto") == torch.device("cpu")
-    assert "no kernels for Tesla P100, so the CPU is used" in caplog.text
-    with pytest.raises(InputError, match="no kernels for Tesla P100; .* or use cpu"):
+    assert f'("{reason}"), so the CPU is used' in caplog.text
+    with pytest.raises(InputError, match=f"{reason}.*; use cpu"):
         resolve_device("cuda")
 
 
