@@ -82,7 +82,12 @@ def is_out_of_memory(error: BaseException) -> bool:
     return is_told or isinstance(error, MemoryError)
 
 
-LOST_WORKER = "a worker process crashed or was killed; if memory ran out, lower `n_workers`"
+LOST_WORKER = "a worker process crashed or was killed; lower `n_workers`, or raise --shm-size in Docker"
+
+
+def is_lost_worker(error: BaseException) -> bool:
+    """Return True if a worker of a `DataLoader` was killed, or ran out of shared memory."""
+    return "DataLoader worker (pid" in str(error) or "allocate shared memory" in str(error)
 
 
 def size_text(shape: tuple[int, ...]) -> str:

@@ -171,6 +171,7 @@ class RunSettings:
         "exclude segment 0, the background in DAVIS, from the mean IoU; BSDS500 has no background class",
     )
     compiled: bool = _setting(False, "compile the network with torch.compile")
+    optional_workers: bool = False  # True continues without workers if they lack shared memory.
     with_loader: bool = True  # False repeats the first batch, to measure speed without data loading
     overwrite: bool = False  # True lets a new run replace a run in `out_dir` that has not taken a step.
     val_spixel_size: int | None = None  # Validate at this superpixel width in pixels, not at `val_n_spixels`.

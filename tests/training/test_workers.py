@@ -1,0 +1,78 @@
+"""Workers feed a GPU by default, and training continues without them if they lack shared memory."""
+
+import multiprocessing
+import shutil
+import sys
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import lib
+import train_base_model
+from lib.datasets.synthetic import SyntheticDataset
+from lib.runtime.errors import RunError
+from lib.training import Recipe, RunSettings
+from lib.training.crops import TrainingCrops, training_batches
+from scenes import make_scenes, write_scenes
+
+RECIPE = Recipe(n_annotations=1, crop_size=32, batch_size=2, n_steps=4)
+
+
+class FailingCrops(TrainingCrops):
+    """Crops whose workers run out of shared memory in the third batch."""
+
+    def __getitem__(self, sample_idx):
+        if sample_idx == 4 and torch.utils.data.get_worker_info():
+            raise RuntimeError("unable to allocate shared memory(shm) for file </torch_1_2_0>")
+        return super().__getitem__(sample_idx)
+
+
+def load(kind, **settings):
+    crops = {"task": (partial(kind, recipe=RECIPE), RECIPE.batch_size)}
+    return training_batches(SyntheticDataset(3), crops, RECIPE, RunSettings(**settings), torch.device("cpu"))
+
+
+@pytest.mark.usefixtures("no_training")
+@pytest.mark.parametrize("given", [[], ["--nworkers=0"]])
+def test_only_a_gpu_gets_workers_by_default(device, given, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(lib, "resolve_device", lambda _: device)
+    write_scenes(tmp_path / "data", make_scenes("rgb", 3))
+    settings = train_base_model.main(["--data_root=data/images", "--recipe=adapt", *given]).settings
+    assert settings.n_workers == (0 if given or device.type == "cpu" else 4)
+    assert settings.optional_workers == (not given)
+
+
+@pytest.mark.usefixtures("no_training")
+def test_a_run_is_rejected_if_only_some_ranks_fall_back_to_the_cpu(bsds_root, tmp_path, monkeypatch):
+    monkeypatch.setattr("lib.cli.training.gather", lambda function: [function(), "cuda"])
+    with pytest.raises(RunError, match="only some ranks"):
+        train_base_model.main([f"--bsds_root={bsds_root}", f"--out_dir={tmp_path / 'log'}", "--device=cpu"])
+
+
+@pytest.mark.slow
+def test_the_same_crops_follow_after_optional_workers_have_failed(caplog):
+    others = set(multiprocessing.active_children())
+    batches = load(FailingCrops, n_workers=2, optional_workers=True)
+    for expected in load(FailingCrops, n_workers=0):
+        torch.testing.assert_close(next(batches), expected, rtol=0, atol=0)
+    assert set(multiprocessing.active_children()) <= others
+    assert next(batches, None) is None
+    assert caplog.text.count("--shm-size") == 1
+
+
+@pytest.mark.slow
+def test_requested_workers_are_not_dropped():
+    with pytest.raises(RuntimeError, match="shared memory"):
+        list(load(FailingCrops, n_workers=1))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or sys.version_info >= (3, 14), reason="needs forked workers")
+@pytest.mark.parametrize(("n_free", "warns"), [(10_000, True), (10_000_000, False)])
+def test_workers_stop_before_the_shared_memory_is_full(n_free, warns, monkeypatch, caplog):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=n_free))
+    assert len(list(load(TrainingCrops, n_workers=1, optional_workers=True))) == RECIPE.n_steps
+    assert ("--shm-size" in caplog.text) == warns
