@@ -7,6 +7,8 @@ or another optical flow option, the flow model is used, so that superpixels also
 
 from __future__ import annotations
 
+import atexit
+import gc
 import logging
 import textwrap
 from collections.abc import Sequence
@@ -68,9 +70,10 @@ def main(argv: Sequence[str] | None = None) -> lib.RunSummary | lib.VideoSummary
 
 
 def command() -> NoReturn:
-    """Run as a program."""
+    """Run as the installed command, which closes all its files and can skip the final garbage collection."""
+    atexit.register(gc.freeze)
     cli.run(main)
 
 
 if __name__ == "__main__":
-    command()
+    cli.run(main)

@@ -3,7 +3,6 @@
 import argparse
 import atexit
 import difflib
-import gc
 import logging
 import os
 import re
@@ -20,7 +19,14 @@ from typing import NoReturn
 from lib.cli.types import BOOL
 from lib.networks import find_added_files
 from lib.runtime import ranks
-from lib.runtime.errors import LOST_WORKER, InputError, OtherRankError, RunError, is_out_of_memory
+from lib.runtime.errors import (
+    LOST_WORKER,
+    InputError,
+    OtherRankError,
+    RunError,
+    is_lost_worker,
+    is_out_of_memory,
+)
 from lib.runtime.importing import PACKAGE, SCRIPTS
 from lib.runtime.notices import RESULT, current_file, is_new, quiet, silence_readers
 from lib.runtime.ranks import is_first_rank, joined_ranks
@@ -281,7 +287,7 @@ def run(main: Callable[[], object]) -> NoReturn:
             status = _report(f"out of memory; {', '.join(advice)}", 1)
         elif "InvalidCxxCompiler" in str(error):  # PyTorch looks for the compiler at the first forward pass
             status = _report("--compile needs a C++ compiler, and none was found", 2)
-        elif "DataLoader worker (pid" in str(error):  # PyTorch may raise this one anywhere
+        elif is_lost_worker(error):  # PyTorch may raise this one anywhere
             status = _report(LOST_WORKER, 1)
         else:
             raise
@@ -291,7 +297,6 @@ def run(main: Callable[[], object]) -> NoReturn:
         if stop_flag.has_busy_threads:  # After a second Ctrl-C, Python would still wait for them.
             os._exit(status)
     atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)  # Ctrl-C while Python ends: no traceback
-    atexit.register(gc.freeze)  # All files are closed, so Python can skip its slow final garbage collection.
     ranks.exit_status = status
     sys.exit(status)
 

@@ -55,6 +55,7 @@ def joined_ranks() -> Iterator[None]:
 
 def _exit_at_once() -> None:
     """Exit without the teardown of the interpreter, which threads of gloo may outlive, and then abort."""
+    vars(sys.modules["__main__"]).clear()  # This closes the files that a script has left open.
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()

@@ -108,6 +108,7 @@ def run(main):
         (MemoryError(), 1, "out of memory; lower --batchsize, use smaller images"),
         (torch.OutOfMemoryError("CUDA out of memory. Tried"), 1, "out of memory; lower --batchsize, use"),
         (RuntimeError("DataLoader worker (pid 5) is killed"), 1, "a worker process crashed or was killed;"),
+        (RuntimeError("unable to allocate shared memory(shm)"), 1, "a worker process crashed or was killed;"),
         (
             InputError(f"Caught x\nOriginal Traceback\n{InputError.__module__}.InputError: a is empty"),
             2,
@@ -210,14 +211,29 @@ def test_ctrl_c_while_a_script_ends_prints_nothing():
         assert (process.stderr.read(), process.wait()) == (b"", 0)
 
 
-def test_a_script_ends_with_its_exit_handlers_but_without_a_garbage_collection():
+def test_the_command_ends_with_its_exit_handlers_but_without_a_garbage_collection():
     program = """
-import atexit, gc
-from lib import cli
+import atexit, gc, segment
 atexit.register(lambda: print(gc.get_freeze_count() > len(gc.get_objects())))
-cli.run(lambda: None)
+segment.main = lambda: None
+segment.command()
 """
     assert start(program).stdout == "True\n"
+
+
+@pytest.mark.parametrize("script", ["segment.py", "train_base_model.py"])
+@pytest.mark.parametrize("ending", ["", "atexit.register(ranks._exit_at_once)"], ids=["alone", "torchrun"])
+def test_a_file_that_an_edited_script_leaves_open_is_complete(script, ending, tmp_path):
+    table, guard = tmp_path / "table.csv", 'if __name__ == "__main__":'
+    edit = f"""
+import atexit
+from lib.runtime import ranks
+table = open({str(table)!r}, "w")
+main = lambda: table.write("row")
+{ending}
+"""
+    start((cli.REPO_ROOT / script).read_text().replace(guard, edit + guard), check=True)
+    assert table.read_text() == "row"
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
