@@ -18,7 +18,10 @@ from helpers import agreement
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
 from lib.encoding.descriptors import N_WARPING_DESCRIPTORS
+from lib.encoding.motion import describe_flow
+from lib.encoding.warping import warping_errors
 from lib.networks.fusion import FusionNetwork
+from lib.preprocessing.image import Neighbors, Picture
 from lib.training import Recipe, augmentation
 from lib.training.fusion_crops import FusionCrops
 from scenes import ASTRONAUT, GRAVEL
@@ -86,6 +89,15 @@ def test_each_hypothesis_has_no_error_where_it_is_right(segmenter, errors):
     assert by_camera[~MASKS[1]].mean() > 0.98
     assert by_camera[MASKS[1]].mean() < 0.1
     assert not by_flow_in_both[28:36, 62:65].all()  # The disk has just uncovered these pixels.
+
+
+def test_all_hypotheses_follow_a_pan_in_a_frame_whose_motion_is_downsampled():
+    previous, frame, following = (np.dstack(3 * [GRAVEL[:240, left : left + 428]]) for left in (8, 4, 0))
+    flow = np.tile(np.float32([0, 4, 0, -4]), (240, 428, 1))
+    motion = describe_flow(flow)
+    assert motion.factor == 2
+    found = warping_errors(Picture(frame, flow=flow, neighbors=Neighbors(previous, following)), motion)
+    assert found[:, 4:-4, :8].max() < -0.5  # less than a gray level
 
 
 def test_exchanged_neighbors_give_large_errors(segmenter, errors, monkeypatch):
