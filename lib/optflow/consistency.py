@@ -162,11 +162,26 @@ def drop_invalid_directions(flow: np.ndarray, *, starts_shot: bool, ends_shot: b
         flow[..., :2] = 0
     if starts_shot:
         flow[..., 2:] = 0
-    directions, step = (flow[..., :2], flow[..., 2:]), max(_STEP, sparse_step(flow))
-    speeds = [np.percentile(np.abs(each[::step, ::step]).max(axis=2), 99) for each in directions]
+    directions = flow[..., :2], flow[..., 2:]
+    speeds = [_top_speed(each) for each in directions]
     if min(speeds) < min(_MAX_REPEAT_SPEED, _MAX_REPEAT_RATIO * max(speeds)):
         directions[np.argmin(speeds)][:] = 0
     return flow
+
+
+def is_still(flow: np.ndarray) -> bool:
+    """Return True if a flow (H, W, 2) is so slow that it may lead to a repeated frame."""
+    return _top_speed(flow) < _MAX_REPEAT_SPEED
+
+
+def starts_still(flow: np.ndarray) -> bool:
+    """Return True if the flow (H, W, 4) of a frame has no backward direction, and a still forward one."""
+    return is_still(flow[..., :2]) and not flow[..., 2:].any()
+
+
+def _top_speed(flow: np.ndarray) -> float:
+    step = max(_STEP, sparse_step(flow))
+    return float(np.percentile(np.abs(flow[::step, ::step]).max(axis=2), 99))
 
 
 def sparse_step(flow: np.ndarray) -> int:

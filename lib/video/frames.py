@@ -18,10 +18,10 @@ from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import ImageReader
 from lib.files.videos import Video, show_frame
 from lib.optflow.archive import FlowArchive
-from lib.optflow.consistency import drop_invalid_directions, join_directions
+from lib.optflow.consistency import drop_invalid_directions, join_directions, starts_still
 from lib.optflow.estimation import estimate_video_flow
 from lib.optflow.files import FlowFiles
-from lib.optflow.repeats import is_repeat
+from lib.optflow.repeats import group_copies, is_repeat
 from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.sources import FlowSettings
 from lib.preprocessing.contrast import VideoContrast
@@ -211,10 +211,12 @@ def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Fr
 
 def _skip_repeats(frames: Iterable[Frame]) -> Iterator[Frame | None]:
     """Yield the frames, with None for each one that repeats the last yielded frame."""
-    previous = None
-    for frame in frames:
-        if previous is not None and frame.repeats(previous):
-            yield None
-        else:
-            previous = frame
-            yield frame
+    for copies in group_copies(frames, Frame.repeats):
+        first, n_skipped = next(copies), 0
+        if isinstance(first.inputs.flow, FrameFlow) and starts_still(first.inputs.flow.channels):
+            for copy in copies:
+                first = first._replace(inputs=replace(first.inputs, flow=copy.flow))
+                n_skipped += 1
+        yield first
+        yield from repeat(None, n_skipped)
+        yield from (None for _ in copies)

@@ -181,8 +181,9 @@ def test_shot_changes_and_repeated_frames_give_no_flow(tmp_path):
     video = open_video(tmp_path / "clip")
     frames = list(read_frames(video, video.read_raw(), FrameFiles(), settings))
     expected = [(3, 0), (0, -3), (3, 0), (0, -3), (-2, 0), (0, 2)]
-    for frame, of_image, speeds in zip(frames, flows_of_images(files, settings), expected, strict=True):
-        np.testing.assert_array_equal(of_image.read((90, 120)).channels, frame.flow.channels)
+    for of_image, first_copy in zip(flows_of_images(files, settings), (0, 1, 1, 3, 4, 5), strict=True):
+        np.testing.assert_array_equal(of_image.read((90, 120)).channels, frames[first_copy].flow.channels)
+    for frame, speeds in zip(frames, expected, strict=True):
         np.testing.assert_allclose(np.median(frame.flow.channels[..., 1::2], axis=(0, 1)), speeds, atol=0.1)
         assert [frame.flow.channels[..., :2].any(), frame.flow.channels[..., 2:].any()] == [
             speed != 0 for speed in speeds

@@ -2,14 +2,24 @@
 
 import io
 from itertools import pairwise
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from scipy.ndimage import shift
 from skimage import data
 
+import estimate_optflow
+import lib
+from demo import segmenting
+from demo.settings import Settings
+from helpers import write_frames
+from lib.files.videos import open_video
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.optflow.repeats import is_repeat
+from lib.optflow.sources import open_video_flow
+from lib.video.frames import FrameFiles, open_frames
+from scenes import make_clip
 
 GRAVEL = np.dstack(3 * [data.gravel()])
 PLAIN = np.full((96, 128, 3), 120, np.uint8)
@@ -81,3 +91,42 @@ def test_a_change_of_brightness_or_size_is_not_a_repeat():
     frame = GRAVEL[:96, :128]
     assert not is_repeat(frame, add_noise(draw_square(frame, 20, 8, 50)))
     assert not is_repeat(frame, frame[:-1])
+
+
+def write_copies(folder, counts):
+    """Write images of a moving object, each as often as its count says."""
+    images, _ = make_clip(len(counts), (96, 128))
+    return write_frames(folder, np.repeat(images, counts, axis=0))
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_all_copies_have_motion_and_folders_agree_with_videos(tmp_path, is_stored):
+    files = write_copies(tmp_path / "clip", [3, 1, 4, 2])
+    if is_stored:
+        estimate_optflow.main([f"--frames={tmp_path / 'clip'}", f"--out_dir={tmp_path / 'flow'}"])
+    segmenter, video = lib.Segmenter.from_checkpoint("fast_flow"), open_video(tmp_path / "clip")
+    settings = lib.choose_flow_settings(segmenter.model, [tmp_path / "flow"] if is_stored else [])
+    stored = FrameFiles(open_video_flow(settings, video) if is_stored else None)
+    expected = []
+    with open_frames(segmenter, video, stored, settings, needs_steps=False) as (frames, _):
+        for frame in frames:
+            expected.append(expected[-1] if frame is None else frame.inputs.flow.channels)
+    for source, flow in zip(lib.flows_of_images(files[::-1], settings), expected[::-1], strict=True):
+        assert np.abs(flow).max() > 1
+        np.testing.assert_array_equal(source.read((96, 128)).channels, flow)
+
+
+def test_a_damaged_frame_does_not_affect_distant_copies(tmp_path):
+    files = write_copies(tmp_path / "clip", [1, 4])
+    files[0].write_bytes(b"damaged")
+    (source,) = lib.flows_of_images([files[3]], lib.FlowSettings(QUICK))
+    assert not source.read((96, 128)).channels.any()
+
+
+def test_the_demo_searches_a_still_scene_once(tmp_path, monkeypatch):
+    files, loaded = write_copies(tmp_path / "clip", [1, 30]), lib.load_model("fast_flow")
+    monkeypatch.setattr("lib.optflow.sources.is_repeat", compare := Mock(wraps=is_repeat))
+    frames = [Settings(str(files[idx]), None, "fast_flow", 10, 1, None, (), True) for idx in (15, 1, 30)]
+    inner, first, last = (segmenting.segment(each, device="cpu", loaded=loaded) for each in frames)
+    np.testing.assert_array_equal([inner.labels, last.labels], 2 * [first.labels])
+    assert compare.call_count <= 2 * len(files)
