@@ -11,10 +11,11 @@ from pathlib import Path
 
 import lib
 from lib import cli
-from lib.cli.types import FLAG
+from lib.cli.types import FLAG, existing_dir
 
 EXAMPLES = (
     "python %(prog)s clip.mp4 --labels 00000.png --out_dir propagated",
+    "python %(prog)s clip.mp4 --labels annotations --corrections corrected",
     "python %(prog)s clip.mp4 --labels annotations --partial_masks",
     "python %(prog)s frames --labels annotations --weights log/best_model.pth",
 )
@@ -28,6 +29,11 @@ def build_parser() -> cli.Parser:
         "name each mask like its frame, such as 00000.png for the first frame of a video file"
     )
     cli.add_shared(parser, "labels", required=True, help=text)
+    text = (
+        "read edited outputs from this folder, each of which replaces all annotations of its frame; with "
+        "this option, even without a folder, no file of --labels replaces another"
+    )
+    parser.add_argument("--corrections", type=existing_dir, nargs="?", const=[], metavar="FOLDER", help=text)
     text = "write masks/ and overlay.mp4 to this folder"
     parser.add_argument("--out_dir", type=Path, default=Path("propagated"), metavar="DIR", help=text)
     text = "treat the pixels with this label as not annotated, and predict them too; default: none"
@@ -56,6 +62,7 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
         args.labels,
         args.out_dir,
         args.ignore_label,
+        corrections=[str(args.corrections)] if args.corrections else args.corrections,
         partial=args.partial_masks,
         single_shot=args.single_shot,
         propagation_weights=args.propagation_weights,

@@ -1,5 +1,6 @@
 """What an annotation of a frame states about its objects: their values, colors and names."""
 
+import logging
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
@@ -13,6 +14,8 @@ from lib.annotations.class_fields import find_class_fields
 from lib.annotations.label_maps import LabelMapFile, color_key, find_medians, read_colors
 from lib.annotations.meaning import Decision, Label
 from lib.annotations.stored_labels import Key, Shape, StoredLabels
+
+logger = logging.getLogger(__name__)
 
 WHITE = 255
 
@@ -94,4 +97,7 @@ def _find_joining_groups(annotations: Sequence[Annotation], *, partial: bool) ->
         others = {group for groups in frames.values() if None in groups for group in groups}
         if others and all(len(groups - others) <= 1 for groups in frames.values()):
             joining |= {(name, group) for groups in frames.values() for group in groups - others}
+    if not partial and (single := joining - with_parts):
+        text = "the shapes named %s with and without a group share a label; if they differ, give each a group"
+        logger.warning(text, min(name for name, _ in single))
     return joining & with_parts if partial else joining  # In a partial mask, a group may add an object.

@@ -163,7 +163,7 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
     if not partial or first != named:  # Otherwise, the only frame with names adds objects to these maps.
         originals = [each for each in originals if not each.is_like_output]
     elif originals and originals[0].is_like_output:
-        text = "%s adds new objects to %s; if that mask is a corrected output, omit `partial_masks`"
+        text = "%s adds new objects to %s; if that mask is a corrected output, give it in `corrections`"
         logger.warning(text, first[0].label.file, originals[0].label.file)
     if not originals and len(first) == 1 and isinstance(first[0].label, LabelMapFile):
         originals = first  # It keeps its values, as it did before other objects were added.
@@ -182,7 +182,7 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
         text = "objects with one name or class cannot be told apart between frames, and share a label: %s; %s"
         advice = "give each its own name, or a group_id in labelme"
         logger.warning(text, shorten(", ".join(sorted(merged)), MAX_LINE), advice)
-    _warn_of_equal_values(maps, objects)
+    _warn_of_equal_values([each for each in maps if not each.is_replaced], objects)
     return objects
 
 

@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 import numpy as np
 from PIL import Image
-from skimage.segmentation import find_boundaries
 
 from lib.annotations.annotation_files import lay_on_top
 from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_natural_image, voc_colors
 from lib.annotations.meaning import Decision, Label
 from lib.inference.frame_annotations import WHITE, Annotation
 from lib.inference.identities import MAX_LINE, Objects, identify_objects, to_rgb
+from lib.legacy.corrected_masks import replace_corrected
 from lib.outputs.writing import MAX_PNG_LABEL
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
@@ -24,7 +24,6 @@ logger = logging.getLogger(__name__)
 
 _N_PALETTE_COLORS = 256
 _N_LOGGED_FRAMES = 20
-_MIN_AREA_RATIO = 0.8  # An object that is drawn again keeps about its area, unlike a nucleus in its cell.
 
 
 class Keyframes(NamedTuple):
@@ -53,21 +52,30 @@ def read_keyframes(
     ignore_label: int | None,
     *,
     partial: bool = False,
+    corrections: Mapping[int, Path] | None = None,
 ) -> Keyframes:
     """Read the ground truth of some `frames` of the size (H, W). Those of a video file are only names.
 
     `identify_objects` gives each object its label. With `partial`, a mask need not show all objects.
+    Each of the `corrections` replaces all annotations of its frame. If they are None, they are guessed.
     """
     decision = Decision(ignore_label)
     by_frame = {
         idx: [_read_annotation(decision, label, idx, frames[idx], shape) for label in labels[idx]]
         for idx in sorted(labels)
     }
-    _replace_corrected([own for own in by_frame.values() if len(own) > 1])
+    if corrections is None:
+        replace_corrected(by_frame.values())
     fill = ignore_label if ignore_label and 0 < ignore_label <= MAX_PNG_LABEL else 0
     annotations = [each for own in by_frame.values() for each in own]
     objects = identify_objects(annotations, reserved=fill, partial=partial)
-    masks = {idx: _draw_mask(own, objects) for idx, own in by_frame.items()}
+    # The annotations alone define the labels, as in the run whose outputs were corrected.
+    for idx, file in sorted((corrections or {}).items()):
+        by_frame[idx] = [
+            _read_annotation(decision, LabelMapFile(file, is_named=True), idx, frames[idx], shape)
+        ]
+        objects.add_maps(by_frame[idx])
+    masks = {idx: _draw_mask(by_frame[idx], objects) for idx in sorted(by_frame)}
     _log_objects(masks, frames, objects)
     return _choose_format(masks, objects, fill)
 
@@ -87,35 +95,6 @@ def _read_annotation(
         advice = "renumber them, or give `ignore_label`"
         raise InputError(f"{found}, but a PNG file holds 0 to {MAX_PNG_LABEL}; {advice}")
     return Annotation(idx, label, stored, _without_frame(label.file, frame))
-
-
-def _replace_corrected(frames: Sequence[Sequence[Annotation]]) -> None:
-    """Let a corrected output replace the other files of its frame, unless its series is a further object."""
-
-    def rank(each: Annotation) -> tuple[float, ...]:
-        return each.is_like_output, not each.is_binary, each.label.file.stat().st_mtime
-
-    ranked = [sorted(own, key=rank) for own in frames]
-    separate = {each.series for own in ranked if not _is_correction(own[-1], own[:-1]) for each in own}
-    for *others, last in ranked:
-        for other in others if last.series not in separate else ():
-            logger.warning("%s is taken for a correction, and replaces %s", last.label.file, other.label.file)
-            other.is_replaced = True
-
-
-def _is_correction(mask: Annotation, others: Sequence[Annotation]) -> bool:
-    """Return True if a mask repeats the objects of other files. It then keeps their boundaries or area."""
-    if not mask.is_like_output:
-        return False
-    own, *rest = (np.ma.filled(each.stored.labels != each.background, False) for each in (mask, *others))
-    annotated = np.any(rest, axis=0)
-    new, old = (find_boundaries(each, mode="inner") for each in (own, annotated))
-    overlaps = 2 * np.sum(own & annotated) > np.sum(own | annotated)
-    keeps_boundaries = 2 * np.sum(new & old) >= min(new.sum(), old.sum())
-    keeps_area = min(own.sum(), annotated.sum()) > _MIN_AREA_RATIO * max(own.sum(), annotated.sum())
-    if all(mask.label.file.parent in other.label.file.parents for other in others):  # in one source
-        return bool(keeps_boundaries or (overlaps and (keeps_area or not mask.is_binary)))
-    return bool(overlaps and (keeps_boundaries or keeps_area))
 
 
 def _draw_mask(annotations: Sequence[Annotation], objects: Objects) -> np.ndarray:

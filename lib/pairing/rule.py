@@ -19,11 +19,9 @@ from lib.pairing.kinds import (
     DEPTH_WORD,
     IMAGE_WORDS,
     VIDEO_WORD,
-    spell,
     without_kinds,
     words_of,
 )
-from lib.pairing.listing import list_visible
 from lib.pairing.names import match_names
 from lib.pairing.numbering import (
     count_steps,
@@ -276,13 +274,7 @@ def _without_object(folder: str, frame: Path) -> str:
     name, own = basename(last), [*map(basename, ours)]
     shared = set(words_of(name)).intersection(words_of(" ".join(own)))
     is_video = name in own or VIDEO_WORD.search(name) or len(shared) > 1 or any(map(str.isalpha, shared))
-    if is_video or not shared:
-        return folder
-    for path in (Path(each) for each in ours if name in spell(basename(each))):
-        videos = {path.name.replace(name, each.name) for each in list_visible(Path(last).parent)}
-        if len(videos.intersection(each.stem for each in list_visible(path.parent))) > 1:
-            return folder  # The folders 01 and 02 mirror the videos clip_01 and clip_02.
-    return dirname(last)
+    return folder if is_video or not shared else dirname(last)
 
 
 def _link_by_number(

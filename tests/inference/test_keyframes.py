@@ -13,7 +13,7 @@ from PIL import Image
 from skimage.data import astronaut
 
 from lib.annotations.label_maps import voc_colors
-from lib.datasets.constraints import find_frame_labels
+from lib.datasets.constraints import find_corrections, find_frame_labels
 from lib.inference.keyframes import read_keyframes
 from lib.pairing.sequences import name_frames
 from lib.runtime.errors import InputError
@@ -34,9 +34,12 @@ def only(*labels):
     return MASK * np.isin(MASK, labels)
 
 
-def read(places=(str(FOLDER),), n_frames=8, ignore_label=None, video=VIDEO, **options):
+def read(places=(str(FOLDER),), n_frames=8, ignore_label=None, video=VIDEO, corrections=None, **options):
     """Return the annotated frames as they are written."""
-    labels = find_frame_labels(places, video, n_frames)
+    if corrections is not None:
+        options["corrections"] = find_corrections(corrections, places, video, n_frames)
+        corrections = options["corrections"].values()
+    labels = find_frame_labels(places, video, n_frames, corrections)
     keyframes = read_keyframes(labels, name_frames(video, n_frames), MASK.shape, ignore_label, **options)
     return {idx: keyframes.to_image(mask) for idx, mask in keyframes.masks.items()}
 
@@ -97,6 +100,38 @@ def test_a_correction_replaces_the_annotation_of_its_frame(name, folder):
     edited.convert("RGB").save(folder / "00001.png")
     found = read(sorted({str(FOLDER), str(folder)}))[1]
     np.testing.assert_array_equal(found.convert("RGB"), edited.convert("RGB"))
+
+
+@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize("editor", ["same mode", pytest.param("RGB", marks=pytest.mark.slow)])
+def test_a_stated_correction_is_returned_however_much_it_differs(name, editor):
+    FORMATS[name](1, MASK)
+    output = read()[1]
+    edits = [output.rotate(180), output.rotate(0, translate=(-62, 0)), output.rotate(0, translate=(96, 0))]
+    Path("new").mkdir()
+    for edited in edits:  # All objects move, only the last one remains, or none remains.
+        for idx in (0, 1):
+            EDITORS[editor](edited).save(f"new/{idx:05}.png")
+        np.testing.assert_array_equal(list(read(corrections=["new"]).values()), [edited, edited])
+
+
+@pytest.mark.parametrize("file", ["new/1_edited.tif", "annotations/new/00001.png", "annotations/00001.png"])
+def test_corrections_may_lie_anywhere(file, caplog):
+    for idx in (1, 4):
+        FORMATS["file per object"](idx, MASK)
+    before, folder = read(), Path(file).parent
+    folder.mkdir(exist_ok=True)
+    before[1].rotate(180).save(file)
+    found = read(corrections=[str(folder)])
+    np.testing.assert_array_equal([found[1].rotate(180), found[4]], [before[1], before[4]])
+    assert not warnings_in(caplog)
+
+
+def test_two_corrections_of_one_frame_are_rejected():
+    for name in ("drawn/00001.png", "new/00001.png", "new/00001_copy.png"):
+        save(name, MASK)
+    with pytest.raises(InputError, match="one mask per frame"):
+        read([f"{FOLDER}/drawn"], corrections=[f"{FOLDER}/new"])
 
 
 def make_palette(kind, mask, rng):
@@ -162,7 +197,9 @@ def test_two_sources_are_both_used(idx, caplog):
     nucleus[9:23, 10:28] = 255
     save("cell/00000.png", 255 * only(1))
     save(f"nucleus/{idx:05}.png", nucleus)
-    found = read([f"{FOLDER}/cell", f"{FOLDER}/nucleus"], video=Path("cell.mp4"), partial=idx > 0)
+    found = read(
+        [f"{FOLDER}/cell", f"{FOLDER}/nucleus"], video=Path("cell.mp4"), partial=idx > 0, corrections=[]
+    )
     assert (len(np.unique(list(found.values()))), warnings_in(caplog)) == (3, "")
 
 
@@ -200,10 +237,11 @@ def test_the_annotations_of_other_videos_are_skipped(video, folder):
     assert labels_in(read(video=Path(f"{video}.mp4"))[0]) == [0, 255, 0, 0]
 
 
-def test_previews_next_to_the_masks_are_skipped():
+@pytest.mark.parametrize("corrections", [None, []])
+def test_previews_next_to_the_masks_are_skipped(corrections):
     save("00001.png", only(1), voc_colors())
     save("00001_preview.png", astronaut()[:64, :96])
-    np.testing.assert_array_equal(read()[1], only(1))
+    np.testing.assert_array_equal(read(corrections=corrections)[1], only(1))
 
 
 def test_a_color_that_is_painted_into_a_correction_is_a_new_object():

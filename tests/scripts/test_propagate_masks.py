@@ -168,6 +168,28 @@ def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_ad
     assert after[3] == [first, second, third, background]
 
 
+@pytest.mark.parametrize("options", [[], ["--partial_masks"]])
+@pytest.mark.parametrize("kept", [[], [2]])
+def test_an_object_that_a_correction_erases_stays_away(options, kept, boxes, monkeypatch, caplog):
+    video, graph, masks = boxes
+    monkeypatch.setattr("lib.inference.mask_files.LinkedVideo", lambda *_, **__: graph)
+    corrected = masks[1] * np.isin(masks[1], kept)
+    Path("new").mkdir()
+    Image.fromarray(corrected).save("new/00001.png")
+    for idx, mask in {0: masks[0], 1: masks[1], 3: masks[3] * (masks[3] == 2)}.items():
+        Image.fromarray(mask).save(f"masks/{idx:05}.png")
+    found = run([str(video), "--labels=masks", "--corrections=new", *options])
+    np.testing.assert_array_equal(found[:2], [masks[0], corrected])
+    assert np.unique(found[2:]).tolist() == [0, 2]
+    assert "partial" not in caplog.text
+
+
+def test_corrections_without_a_folder_keep_all_files():
+    Image.fromarray(MASKS[0]).save("masks/0.png")
+    Image.fromarray(MASKS[0] & (np.arange(96) < 27)).save("masks/0_head.png")
+    assert len(np.unique(run([*ARGV, "--corrections"])[0])) == 3
+
+
 @pytest.mark.slow
 def test_a_single_shot_carries_masks_across_a_shot_change(caplog):
     changed = np.where(MASKS[2, ..., None], FRAMES[2], astronaut()[300:364, 100:196])
@@ -241,6 +263,8 @@ def test_labels_that_would_look_black_get_a_palette():
         ("first.png", MASKS[0], ["--labels=masks/first.png"], "from 0.png to 2.png"),
         ("7.png", MASKS[0], ["--labels=masks"], "7.png"),
         ("1.png", MASKS[0], ["--labels=masks", "--out_dir=."], "an annotation"),
+        ("1.png", MASKS[0], ["--labels=masks/0.png", "--corrections=masks", "--out_dir=."], "an annotation"),
+        ("1.png", MASKS[0], ["--labels=masks", "--corrections=missing"], "missing"),
         ("1.png", FRAMES[1], ["--labels=masks"], "not a mask"),
     ],
 )
