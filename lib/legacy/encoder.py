@@ -12,18 +12,12 @@ import torch
 from torch import Tensor
 
 from lib.encoding.descriptors import Cues
-from lib.encoding.encoder import (
-    Described,
-    Encoder,
-    PixelMaps,
-    append_features,
-    collect_maps,
-    fit_given_features,
-)
+from lib.encoding.encoder import Described, Encoder, PixelMaps, collect_maps, fit_given_features
 from lib.encoding.guidance import Guidance, choose_cell_size, describe_channels
 from lib.encoding.motion import CameraFit, Motion, describe_flow
 from lib.encoding.strips import split_for_features
 from lib.legacy.rank_descriptors import NetworkInput, describe_ranks
+from lib.networks.layers import append_features
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.resampling import average_blocks, upsample_cells
@@ -61,7 +55,10 @@ class GatedEncoder(Encoder):
             raw = ModelInputs() if speed is None else self.model.inputs._replace(is_described=False)
             guidance = describe_channels(picture, small, factor, settings, raw, self.weight)
         is_guided = trust > 0 or bool(guidance.cues)
-        contours = self._detect(group, plan)[0][0] if plan.with_contours else None
+        contours = None
+        if plan.with_contours:  # The features depend on the boundary map, so there are none yet.
+            no_features = torch.empty(1, 0, *small.shape)
+            contours = self._encode(group, plan, no_features, plan.detector_factor)[0].contours
         if contours is not None and trust > 0:
             predicted, trust = self._predict(described, speed, small.rgb, contours)
             guidance = guidance.with_cues(predicted)
@@ -72,14 +69,14 @@ class GatedEncoder(Encoder):
         features = None if given is None else fit_given_features(given, group[0], plan)
         for strip in split_for_features(small.shape, self.model) if given is None else ():
             rows = strip.with_context
-            part = self._run_network([small], plan, described.channels[None], rows)
+            part = self._run_network([small], plan, [described.channels], rows)
             if trust == 0 and residual is None:
                 part = part[:, :n_base]
             part[:, n_base:] *= trust
             if residual is not None:  # The speed is added to the last learned feature.
-                part[:, -1:] += to_device(as_batch(residual[rows]), self.device)
+                part[:, -1:] += self._load_rows([residual], rows)
             part[:, n_base:] *= self.weight
-            part = append_features(part, 0, None if guide is None else guide[None, rows])
+            part = append_features(part, self._load_rows([guide], rows))
             features = strip.write(part, features, plan.request.features_dir)
         maps = collect_maps(group[0]._replace(guidance=guidance), features, contours, plan)
         return [maps._replace(is_guided=is_guided)]

@@ -146,3 +146,11 @@ def without_position(channels: Tensor) -> Tensor:
     channels = channels.clone()  # unlike a concatenation, keeps the channels-last memory format
     channels[:, N_BASE_CHANNELS - 2 : N_BASE_CHANNELS] = 0
     return channels
+
+
+def append_features(features: Tensor, *others: Tensor | None) -> Tensor:
+    """Append the channels of any maps that exist to features (B, C, H, W), in channels-last memory."""
+    parts = [each.movedim(1, -1) for each in (features, *others) if each is not None]
+    if len(parts) > 1:  # Along the last axis, the result needs no second copy.
+        return torch.cat(parts, dim=-1).movedim(-1, 1)
+    return features.contiguous(memory_format=torch.channels_last)
