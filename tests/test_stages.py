@@ -50,7 +50,7 @@ def layer_of(name):
 def test_imports_point_one_way():
     backward = set()
     for path in [*LIB.rglob("*.py"), LIB.parent / "model.py"]:
-        own = layer_of(path.parent.name if path.parent.parent == LIB else path.stem)
+        own = layer_of(path.relative_to(LIB).parts[0] if LIB in path.parent.parents else path.stem)
         backward |= {
             (path.stem, name) for name in imported_modules(path) if layer_of(name.split(".")[1]) > own
         }

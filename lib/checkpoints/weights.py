@@ -17,10 +17,10 @@ from torch import Tensor
 from lib.checkpoints.state_dicts import describe_state_dict, reject_layer_state
 from lib.checkpoints.tensors import encode_safetensors, read_safetensors
 from lib.files.atomic import atomic_path
-from lib.legacy.checkpoints import upgrade_arguments, upgrade_inputs
+from lib.legacy.checkpoints import upgrade_arguments
 from lib.networks.detector import ContourNetwork
 from lib.plan import MergeSettings
-from lib.preprocessing.network_input import InputScales
+from lib.preprocessing.network_input import InputScales, resolve_inputs
 from lib.runtime.defaults import (
     BASE,
     COMPOSITE,
@@ -187,7 +187,7 @@ def _rebuild(path: Path | str) -> LoadedModel:
         raise InputError(
             f"{path} does not match the architecture in model.py; {advice} ({reason})"
         ) from error
-    upgrade_inputs(model, scales)
+    resolve_inputs(model, scales)
     model = model.eval().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     return LoadedModel(model, scales, checkpoint.get("base_sha256"), merging)
 

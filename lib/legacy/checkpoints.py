@@ -4,7 +4,6 @@ from typing import Any
 
 from lib.checkpoints.state_dicts import measure_published_sizes
 from lib.legacy import composite
-from lib.preprocessing.network_input import InputScales
 from model import CompositeSSNModel, SSNModel, SuperpixelModel
 
 
@@ -25,9 +24,3 @@ def upgrade_arguments(checkpoint: dict[str, Any]) -> tuple[type[SuperpixelModel]
     for name in ("n_descriptors", "with_foreground"):
         arguments.pop(name, None)
     return CompositeSSNModel, arguments
-
-
-def upgrade_inputs(model: SuperpixelModel, scales: InputScales) -> None:
-    """Mark four named or standardized channels as scalar. Earlier files and programs omit `takes_flow`."""
-    if isinstance(model, CompositeSSNModel) and (scales.extra_mean or scales.extra_name):
-        model.takes_flow = False

@@ -42,6 +42,12 @@ def reads_flow(model: nn.Module, scales: InputScales) -> bool:
     return is_unnamed and getattr(model, "takes_flow", False)
 
 
+def resolve_inputs(model: nn.Module, scales: InputScales) -> None:
+    """Mark four named or standardized channels as scalar. Earlier files and programs omit `takes_flow`."""
+    if model.inputs.is_flow and (scales.extra_mean is not None or scales.extra_name is not None):
+        model.takes_flow = False
+
+
 def check_channel_count(model: nn.Module, n_given: int) -> None:
     """Raise an InputError unless a composite model takes this many extra channels."""
     if n_given != model.inputs.n_channels:

@@ -28,7 +28,6 @@ from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
 from lib.preprocessing.image import Neighbors
 from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.network_input import reads_flow
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.resampling import fit_flow
 from lib.preprocessing.scaling import show_image, to_uint8
@@ -96,7 +95,7 @@ def open_frames(
     if first is None:
         raise InputError("the video has no frame")
     n_threads = min(count_threads(segmenter.device, math.prod(first.shape), max_threads), len(video))
-    is_guided = flow_settings.is_model_input or reads_flow(segmenter.model, segmenter.scales)
+    is_guided = flow_settings.is_model_input or segmenter.model.inputs.is_flow
     needs_flow = needs_steps or is_guided
     with worker_threads(n_threads) as in_threads:
         mapper = partial(_map_until_stopped, in_threads)
