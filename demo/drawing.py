@@ -48,12 +48,11 @@ def draw_objects(
     palette = label_colors(np.arange(len(marks.names) + 1)).astype(np.uint8)  # as in the overlay of a video
     colors = Image.fromarray(palette[labels])
     shown = resize_view(image_rgb, view)
-    if spixels is not None:
-        spixels = _resize_labels(spixels, view)
-        shown = Image.fromarray(
-            draw_boundaries(np.asarray(shown), spixels, width=1, opacity=_BOUNDARY_OPACITY)
-        )
     shown.paste(colors, mask=Image.fromarray(np.uint8(255 * opacity)))
+    if spixels is not None:  # Their boundaries lie above the tint of an object, and below its outline.
+        spixels = _resize_labels(spixels, view)
+        lined = draw_boundaries(np.asarray(shown), spixels, width=1, opacity=_BOUNDARY_OPACITY)
+        shown.paste(Image.fromarray(lined), mask=Image.fromarray(opacity < 1))
     if marks.name in marks.names:  # The names of all objects would hide small neighbors.
         number = marks.names.index(marks.name)
         text = unicodedata.normalize("NFC", marks.name)  # Pillow may misplace separate accents.

@@ -48,7 +48,6 @@ Click an object or drag to paint superpixels, and press **Propagate**. To correc
 and its object, edit it, and propagate again. The right button or Shift removes an area. \
 **N** starts a new object, **Z** undoes, and the **arrow keys** change the frame."""
 _NAME_INFO = '"cat 1" and "cat 2" share a category.'
-_VIDEO_NAME_INFO = "It is saved in class_names.txt."
 _TRAINING = """Label every object in an image, because training treats the rest as background. \
 Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
 
@@ -105,7 +104,7 @@ class Widgets:
     def choose_layout(self, video: dict | None) -> dict[Any, Any]:
         """Return the changes that show the widgets for a video, or those for an image."""
         changes = {widget: self._update(visible=video is None) for widget in self.for_images}
-        changes[self.name] = self._update(info=_NAME_INFO if video is None else _VIDEO_NAME_INFO)
+        changes[self.clear] = "Clear" if video is None else "Clear all frames"
         if video is not None:  # Its widgets appear when there is something to show.
             return changes | {self.title: _VIDEO_TITLE}
         return (

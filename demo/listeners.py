@@ -62,7 +62,7 @@ def _connect_inputs(app: Any, page: VideoPage) -> None:
         trigger(None, None, [other, widgets.second, widgets.channels], js=CLEAR_OTHER_FILES)
     widgets.second.change(page.choose_input, widgets.second, widgets.channels, **_OPTIONS)
     widgets.channels.change(describe_training, widgets.channels, widgets.training, **_OPTIONS)
-    changed = [widgets.title, widgets.name, *widgets.for_images, *widgets.for_videos]
+    changed = [widgets.title, widgets.clear, *widgets.for_images, *widgets.for_videos]
     page.gr.on([app.load, widgets.video.change], widgets.choose_layout, widgets.video, changed, **_OPTIONS)
     widgets.keyframes.input(None, widgets.keyframes, widgets.frame, js="(frame) => frame")
 

@@ -1,6 +1,7 @@
-// Ask before the demo page discards objects that were not downloaded.
+// Let a download wait for the last edit, and ask before the demo page discards objects that were not downloaded.
 () => {
     const QUESTION = "Your objects have not been downloaded. Discard them?";
+    const POLL_INTERVAL = 100; // milliseconds
     // The elements that close or replace the open file, by the type of their event.
     const DISCARDING = {
         click: [
@@ -14,17 +15,30 @@
     };
 
     const downloaded = new Set([""]); // fingerprints; the empty one stands for no objects.
-    const readFingerprint = (id) => document.querySelector(`#${id} input`).value;
+    const readField = (id) => document.querySelector(`#${id} input`).value;
+    const isMarking = () => window.hasUnsentMarks() || window.connection.nPendingMarks > 0;
+    let delayedDownload = null;
 
     function hasUnsavedWork() {
-        const { isGone, nPendingMarks } = window.connection;
-        const isMarking = window.hasUnsentMarks() || nPendingMarks > 0;
-        return !isGone && (isMarking || !downloaded.has(readFingerprint("work")));
+        return !window.connection.isGone && (isMarking() || !downloaded.has(readField("work")));
     }
 
-    async function recordDownload({ target }) {
-        if (!target.closest(".download:enabled")) return;
-        const offered = readFingerprint("offered");
+    // A typed name is sent when its field loses the focus, which may be by the click on Download.
+    function isDownloadOutdated() {
+        const isRenaming = readField("rename") !== readField("choose");
+        return isMarking() || isRenaming || readField("offered") !== readField("work");
+    }
+
+    async function handleDownload(event) {
+        if (!event.target.closest(".download:enabled")) return;
+        clearTimeout(delayedDownload);
+        const offered = readField("offered");
+        if (offered && isDownloadOutdated()) {
+            event.preventDefault();
+            event.stopImmediatePropagation();
+            delayedDownload = setTimeout(() => document.querySelector("button.download").click(), POLL_INTERVAL);
+            return;
+        }
         if (await window.connection.report()) downloaded.add(offered); // Otherwise, the download fails too.
     }
 
@@ -37,7 +51,7 @@
 
     const beforeGradio = { capture: true };
     for (const type of Object.keys(DISCARDING)) window.addEventListener(type, askFirst, beforeGradio);
-    window.addEventListener("click", recordDownload, beforeGradio);
+    window.addEventListener("click", handleDownload, beforeGradio);
     window.addEventListener("beforeunload", (event) => {
         if (hasUnsavedWork()) event.preventDefault();
     });

@@ -313,7 +313,10 @@ def _read_legend(
         listing = find_list(label.class_file.parent, INDEX_LISTS)
         # Outside the folders of VOC, a list must start as those of labelme do, and must name all values.
         names = listing[1] if listing else {}
-        if not stored.is_voc and (names.get(0) != "_background_" or not set(values.values()) <= set(names)):
+        is_valid = names.get(0) == "_background_" and set(values.values()) <= set(names)
+        if listing and not stored.is_voc and not is_valid:
+            text = "%s is ignored for %s; it must start with _background_, and name each label"
+            log_once(logger, listing[0], text, listing[0], label.class_file)
             listing = None
     if listing:
         named = (n for n, value in values.items() if value != decision.ignore_label)

@@ -40,7 +40,7 @@ from lib.datasets.channels import find_channels
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.gdal import VECTOR_SUFFIXES
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
-from lib.files.marks import read_mark
+from lib.files.marks import PARTIAL, has_mark, read_mark
 from lib.files.reading import advise_extraction
 from lib.files.stacks import is_video
 from lib.files.tiff import is_time_series
@@ -118,6 +118,10 @@ class FolderDataset(FileDataset):
         self.image_files = list(self.labels)
         self.videos = videos_of(self.labels) if self.has_video_folders else {}  # by frame
         self.label_files = [[label.file for label in labels] for labels in self.labels.values()]
+        masks = (file for file in chain.from_iterable(self.label_files) if file.suffix == ".png")
+        if keyframe := next((file for file in masks if has_mark(file, PARTIAL)), None):
+            text = "partial keyframes such as %s show unedited objects as background; use masks/ of the demo"
+            logger.warning(text, keyframe)
         counts = Counter(image.stem for image in self.labels)
         self.paths = {image: image.relative_to(folder).with_suffix("").as_posix() for image in self.labels}
         self.names = {

@@ -17,7 +17,8 @@ SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
 
 # This PNG text holds a checksum, by which the propagated masks that nobody has corrected are recognized.
 # Unlike the other marks, it does not keep a mask from being used as ground truth.
-_PROPAGATED = "Propagated"
+PROPAGATED = "Propagated"
+PARTIAL = "Partial"  # This text marks a keyframe of the demo that lacks objects of its frame.
 
 _REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
@@ -52,17 +53,23 @@ def read_mark(file: Path) -> str:
     return found[0].decode() if found else ""
 
 
-def mark_as_propagated(mask: Image.Image) -> PngInfo:
-    """Return the mark for a propagated mask that Pillow saves as PNG."""
+def mark_mask(mask: Image.Image, kind: str) -> PngInfo:
+    """Return the mark `PROPAGATED` or `PARTIAL` for a mask that Pillow saves as PNG."""
     info = PngInfo()
-    info.add_text(_PROPAGATED, _checksum(mask))
+    info.add_text(kind, _checksum(mask))
     return info
 
 
 def is_propagated(file: Path) -> bool:
     """Return True for a propagated mask that nobody has edited."""
-    with suppress(OSError, SyntaxError), Image.open(file) as image:  # Pillow raises both for damaged files.
-        return _PROPAGATED in image.info and image.info[_PROPAGATED] == _checksum(image)
+    return has_mark(file, PROPAGATED)
+
+
+def has_mark(file: Path, kind: str) -> bool:
+    """Return True if a file has a mark of `mark_mask`, and nobody has edited it."""
+    # Damaged and oversized files are reported when they are read.
+    with suppress(OSError, SyntaxError, ValueError, Image.DecompressionBombError), Image.open(file) as image:
+        return kind in image.info and image.info[kind] == _checksum(image)
     return False
 
 

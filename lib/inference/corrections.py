@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from lib.files.marks import PARTIAL, mark_mask
 from lib.files.videos import Video
 from lib.inference.keyframes import Keyframes
 from lib.inference.mask_files import write_mask
@@ -78,11 +79,13 @@ def propagate_keyframes(
     names = [f"{frame.stem}.png" for frame in name_frames(Path(video.name), len(video))]
     for folder in ("keyframes", "masks"):
         (out_dir / folder).mkdir()
-    for idx, mask in masks.items():
-        stored.to_image(mask).save(out_dir / "keyframes" / names[idx])
     results = progress(graph.iter_masks(masks, VOID, partial=is_partial), len(video))
     with write_video(out_dir / "overlay.mp4", graph.shape[1:], video) as append:
-        for name, (image_rgb, mask) in zip(names, results, strict=True):
+        for idx, (name, (image_rgb, mask)) in enumerate(zip(names, results, strict=True)):
+            if idx in masks:
+                keyframe = stored.to_image(masks[idx])
+                mark = None if np.array_equal(mask, masks[idx]) else mark_mask(keyframe, PARTIAL)
+                keyframe.save(out_dir / "keyframes" / name, pnginfo=mark)
             write_mask(stored.to_image(mask), out_dir / "masks" / name)
             append(draw_masks(image_rgb, mask))
     return is_partial

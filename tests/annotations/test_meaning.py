@@ -320,6 +320,15 @@ def test_a_list_that_does_not_fit_is_an_error_only_where_names_matter(lists):
         find_classes(dataset)
 
 
+@pytest.mark.parametrize("text", ["background\nhorse\nrider", "_background_\nhorse"])
+def test_an_unused_list_of_names_causes_a_warning(text, caplog):
+    save("class_names.txt", text)
+    save("images/a.jpg")
+    save("masks/a.png", np.uint8([0, 1, 2, 1, 0])[SQUARES], voc_colors())
+    assert "horse" not in interpret()[0]
+    assert "class_names.txt is ignored" in caplog.text
+
+
 def test_the_names_in_a_download_of_the_demo_are_read():
     save("class_names.txt", "_background_\nhorse\nrider\n")
     save("images/a.jpg")

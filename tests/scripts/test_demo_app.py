@@ -708,9 +708,24 @@ def test_a_dropped_connection_changes_nothing(context, tmp_path):
     np.testing.assert_array_equal(masks, expected)
     assert iou(masks[2] == 1, np.isin(truth[2], (1, 3))) > 0.85
     assert (masks[2, 68, 119:130] == 2).all()
-    assert (tmp_path / "class_names.txt").read_text() == "_background_\nobject 1\nobject 2\n"
+    assert (tmp_path / "class_names.txt").read_text() == "_background_\nobject\nobject\n"
     run_command(command, tmp_path)
     np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), masks)
+
+
+def test_a_download_has_the_name_that_was_just_typed(page, tmp_path):
+    browser = Browser(page, 1280, 720)
+    browser.upload_video(make_two_disks(2)[0], tmp_path / "clip.mp4")
+    browser.wait_for("Click an object.")
+    browser.wait_for_frame(0)
+    browser.expect(page.locator("#clear")).to_have_text("Clear all frames")
+    browser.click(30 / 160, 30 / 96)
+    browser.press("Propagate")
+    browser.wait_for("2 masks of object 1.")
+    for typed, category in {"rider": "rider", " red  fish 2": "red fish", "": "red fish"}.items():
+        page.locator("#rename input").fill(typed)
+        browser.download_masks(tmp_path)
+        assert (tmp_path / "class_names.txt").read_text() == f"_background_\n{category}\n"
 
 
 def test_strokes_paint_the_superpixels_on_the_screen(page, tmp_path):

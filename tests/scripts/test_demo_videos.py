@@ -19,6 +19,7 @@ from demo import videos
 from demo.annotated_video import AnnotatedVideo, CancelledError
 from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, View, add_click
 from demo.commands import build_video_command
+from demo.drawing import draw_objects
 from demo.objects import ObjectMap
 from demo.segmenting import RecentObjects, RecentSuperpixels, segment
 from demo.settings import Settings
@@ -107,9 +108,32 @@ def test_a_click_without_an_effect_creates_no_keyframe(propagated):
 
 def test_the_download_has_the_current_names(propagated):
     video, marks, _ = propagated
-    for name in ("cat", "Käfer 2"):
+    for name, category in {"cat": "cat", "Käfer 2": "Käfer", "object 2": "object"}.items():
         with zipfile.ZipFile(video.archive(video.find_result(marks), marks.rename(name).names)) as archive:
-            assert archive.read("class_names.txt").decode().splitlines() == ["_background_", "object 1", name]
+            assert archive.read("class_names.txt").decode().splitlines() == [
+                "_background_",
+                "object",
+                category,
+            ]
+
+
+@pytest.mark.parametrize("folder", ["keyframes", "masks"])
+def test_training_warns_of_keyframes_that_lack_objects(folder, propagated, tmp_path, caplog):
+    video, marks, _ = propagated
+    shutil.copytree(video.find_result(marks).folder / folder, tmp_path / "masks")
+    Image.fromarray(FRAMES[0]).save(tmp_path / "00000.jpg")
+    lib.FolderDataset(tmp_path)
+    assert ("partial keyframes" in caplog.text) == (folder == "keyframes")
+
+
+def test_superpixels_are_drawn_above_the_tint_of_an_object():
+    image_rgb, spixels = np.zeros_like(FRAMES[0]), np.indices(WHOLE[2:])[1] // 40
+    marks = Marks(clicks=(Click(0, 0, CUT_OUT, "cat", WHOLE, SETTINGS),))
+    outside, inside = (
+        draw_objects(image_rgb, np.full_like(spixels, label), marks, WHOLE, spixels) for label in (-1, 0)
+    )
+    assert np.any(outside)
+    assert np.all(np.asarray(inside) >= np.asarray(outside))
 
 
 def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypatch):
