@@ -60,7 +60,8 @@ def _is_correction(mask: Annotation, others: Sequence[Annotation]) -> bool:
 
 def _may_be_output_of(mask: Annotation, other: Annotation) -> bool:
     """Return False if the formats suggest two objects, as for white masks in cell/ and nucleus/."""
-    if other.is_like_output and mask.mode == other.mode:
+    is_older = mask.label.file.stat().st_mtime < other.label.file.stat().st_mtime
+    if other.is_like_output and (is_older or mask.mode == other.mode):
         return any(color and color in other.colors.values() for color in mask.colors.values())
     return other.is_map or not mask.is_binary
 

@@ -133,6 +133,7 @@ LAYOUTS = [
     ),
     ("clip.mp4 --labels cell nucleus", CELL, [[1, 2, 0, 0]], SEPARATE),
     ("clip.mp4 --labels cell nucleus --corrections", CELL, [[1, 2, 0, 0]], None),
+    ("clip.mp4 --labels cell nucleus", CELL | {"cell/00000.png": indexed({A: 1})}, [[1, 2, 0, 0]], SEPARATE),
     ("clip.mp4 --labels person coat", PERSON, [[0, 255, 0, 0]], REPLACES),
     ("clip.mp4 --labels person coat --corrections", PERSON, [[2, 1, 0, 0]], None),
     # Folders may be videos or objects.
