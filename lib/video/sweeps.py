@@ -3,7 +3,6 @@
 Where the image has not changed since the keyframe, its labels are copied instead of predicted.
 """
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
@@ -14,6 +13,7 @@ from scipy.ndimage import uniform_filter
 from scipy.sparse import csr_array
 
 from lib.runtime.signals import stop_flag
+from lib.video.keyframes import Keyframes
 from lib.video.memory import Memory
 from lib.video.propagator import Propagator
 from lib.video.region_tensors import Links, Regions, to_tensor
@@ -45,40 +45,47 @@ class Estimate(NamedTuple):
 class Sweeper:
     """Run the network over the frames of a video, for C labels, of which at most one `is_background`.
 
-    In its methods, `given` holds the fraction of each region that has each label, (R, C), for each keyframe
-    of a shot. The fractions of a region sum to less than 1 if some of its pixels are not annotated.
+    If it `recalls_hidden`, an object is remembered however many keyframes lack it.
     """
 
     def __init__(
-        self, network: Propagator, frames: Sequence[FrameRegions], is_background: np.ndarray
+        self,
+        network: Propagator,
+        frames: Sequence[FrameRegions],
+        is_background: np.ndarray,
+        recalls_hidden: bool,
     ) -> None:
-        self.recalls_hidden = False  # If True, an object is remembered however many keyframes lack it.
         self._network, self._frames, self._n_embedding = network, frames, count_embedding(frames)
-        self._is_background = torch.from_numpy(is_background)
-        # For each keyframe, the sweeps that have reached it note where objects left the frame. Otherwise, the
-        # next sweep would give their labels to similar objects anywhere.
-        self._exits: dict[int, list[torch.Tensor]] = defaultdict(list)
+        self._is_background, self._recalls_hidden = torch.from_numpy(is_background), recalls_hidden
 
-    def start(self, idx: int, given: Mapping[int, csr_array], arrived: Estimate | None = None) -> Estimate:
+    def start(self, idx: int, keyframes: Keyframes, arrived: Estimate | None = None) -> Estimate:
         """Return the labels of a keyframe. Those that `arrived`, or else a prediction, fill its gaps."""
-        missing = (1 - given[idx].sum(axis=1, dtype=np.float32)).round(5)
+        given = keyframes.given[idx]
+        missing = (1 - given.sum(axis=1, dtype=np.float32)).round(5)
         if not missing.any():
-            return Estimate(idx, given[idx], np.ones(len(missing), bool))
+            return Estimate(idx, given, np.ones(len(missing), bool))
         if arrived is None:
-            regions, labels = self._regions(idx, 1), given[idx].toarray()
-            memory = self._remember(idx, labels, idx, given)
+            regions, labels = self._regions(idx, 1), given.toarray()
+            memory = self._remember(idx, labels, idx, keyframes)
             predicted = self._step(regions, regions, Links.to_itself(regions), labels, memory)
         else:
             predicted = arrived.probabilities.toarray()
-        return Estimate(
-            idx, csr_array(given[idx] + missing[:, None] * predicted), np.ones(len(missing), bool)
-        )
+        return Estimate(idx, csr_array(given + missing[:, None] * predicted), np.ones(len(missing), bool))
 
-    def sweep(self, key: Estimate, last: int, given: Mapping[int, csr_array]) -> Iterator[Estimate]:
+    def sweep(self, key: Estimate, last: int, keyframes: Keyframes) -> Iterator[Estimate]:
         """Yield the estimates of the frames after or before a keyframe, up to the frame `last`."""
+        if last != key.key_idx:
+            memory = self._remember(key.key_idx, key.probabilities.toarray(), last, keyframes)
+            yield from self._carry(key, last, memory)
+
+    def reach(self, key: Estimate, last: int, keyframes: Keyframes) -> tuple[list[Estimate], torch.Tensor]:
+        """Return the estimates of a `sweep` to another keyframe, and where objects have left the frame."""
+        memory = self._remember(key.key_idx, key.probabilities.toarray(), last, keyframes)
+        return list(self._carry(key, last, memory)), memory.find_exits()
+
+    def _carry(self, key: Estimate, last: int, memory: Memory) -> Iterator[Estimate]:
         keyframe, direction = self._frames[key.key_idx], 1 if last > key.key_idx else -1
         estimate, at_key = key, key.probabilities.toarray()
-        memory = self._remember(key.key_idx, at_key, last, given)
         probabilities, previous = at_key, self._regions(key.key_idx, direction)
         for before, idx in pairwise(range(key.key_idx, last + direction, direction)):
             stop_flag.raise_if_set()
@@ -95,8 +102,6 @@ class Sweeper:
             memory.add(regions, to_tensor(probabilities))
             estimate, previous = Estimate(key.key_idx, csr_array(probabilities), is_still), regions
             yield estimate
-        if last in given:
-            self._exits[last].append(memory.find_exits())
 
     def find_views(self, chosen: Iterable[int], given: Mapping[int, csr_array]) -> list[int]:
         """Return the keyframes that best show the objects that are mostly hidden in the `chosen` ones."""
@@ -115,24 +120,25 @@ class Sweeper:
         ].numpy()
 
     @torch.autocast("cpu", enabled=False)
-    def _remember(self, idx: int, labels: np.ndarray, last: int, given: Mapping[int, csr_array]) -> Memory:
+    def _remember(self, idx: int, labels: np.ndarray, last: int, keyframes: Keyframes) -> Memory:
         """Return the memory of a sweep from a keyframe to `last`, with the keyframes nearest to `last`."""
+        given = keyframes.recall(min(idx, last), max(idx, last))
         others = sorted(given.keys() - {idx}, key=lambda other: (abs(other - last), other))
-        keyframes = {idx: labels} | {other: given[other].toarray() for other in others[:_N_OTHER_KEYFRAMES]}
-        if self.recalls_hidden:
-            keyframes |= {other: given[other].toarray() for other in self.find_views(keyframes, given)}
+        chosen = {idx: labels} | {other: given[other].toarray() for other in others[:_N_OTHER_KEYFRAMES]}
+        if self._recalls_hidden:
+            chosen |= {other: given[other].toarray() for other in self.find_views(chosen, given)}
         direction = 1 if last >= idx else -1
-        labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in keyframes.items()]
+        labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in chosen.items()]
         memory = Memory(labeled, self._is_background)
-        for exits in self._exits[idx]:
+        for exits in keyframes.exits.get(idx, ()):
             memory.recall_exits(exits)
         # The network hesitates to revive an object that no recent frame shows. However, a complete mask ahead
         # that lacks a current object may show it under another label, which must not take over early.
         is_current = torch.from_numpy(given[idx].sum(axis=0) > 0) & ~self._is_background
-        for other, (regions, fractions) in zip(list(keyframes)[1:], labeled[1:], strict=True):
+        for other, (regions, fractions) in zip(list(chosen)[1:], labeled[1:], strict=True):
             is_behind = direction * (other - idx) < 0
             shows_all = fractions[:, is_current].any(dim=0).all()
-            if self.recalls_hidden or is_behind or shows_all:
+            if self._recalls_hidden or is_behind or shows_all:
                 memory.keep(regions, fractions)
         return memory
 
