@@ -13,7 +13,6 @@ from skimage.data import chelsea
 from torch.utils._pytree import tree_leaves, tree_map
 
 from helpers import NEEDS_FULL_GRAPH
-from lib.build_models import build_adapted_model
 from lib.checkpoints.weights import read_checkpoint
 from lib.files.images import accept_image
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, load_model, slic, superpixels
@@ -139,8 +138,7 @@ def test_the_layer_compiles_to_one_graph(layer):
 
 def test_models_that_the_layer_cannot_take_are_rejected_with_the_reason():
     for loaded, reason in [
-        (load_model("fast_flow"), "a composite cannot.*frozen base"),
-        (build_adapted_model(load_model("fast")), "an adapted model cannot"),
+        (load_model("flow"), "1.8 or 1.9 cannot.*use fast_flow"),
         (load_model("none"), "no network"),
     ]:
         with pytest.raises(InputError, match=reason):

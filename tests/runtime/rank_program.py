@@ -48,7 +48,28 @@ def check_layers_stay_equal(**options):
     assert not any(value.equal(before[name]) for name, value in ours.items() if value.ndim == 4)
 
 
+def check_flow_layers_stay_equal(**options):
+    layer = SuperpixelLayer.from_checkpoint("fast_flow").train()
+    shared = torch.nn.parallel.DistributedDataParallel(layer, **options)
+    before, optimizer = (
+        layer.model.fusion.output_conv.weight.clone(),
+        torch.optim.SGD(layer.parameters(), lr=0.1),
+    )
+    torch.manual_seed(rank())
+    for step, images in enumerate(torch.rand(3, 2, 3, 40, 62)):
+        flow = torch.zeros(2, 2, 40, 62)
+        if step == rank():  # The other rank has only still frames, and in the last step both do.
+            flow[0, :, 10:25, 20:40] = 3
+        (shared(images, 6, flow=flow).assignment.reconstruct(images) - images).square().mean().backward()
+        optimizer.step()
+    ours, theirs = gather(lambda: dict(layer.model.fusion.named_parameters()))
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+    assert not ours["output_conv.weight"].equal(before)
+
+
 def main():
+    check_flow_layers_stay_equal()
+    check_flow_layers_stay_equal(static_graph=True)
     check_layers_stay_equal()
     check_layers_stay_equal(static_graph=True)
     check_results_of_other_ranks()
