@@ -36,12 +36,6 @@ class InputScales(NamedTuple):
     extra_missing: float | None = None  # value that marks a missing measurement, in addition to NaN
 
 
-def reads_flow(model: nn.Module, scales: InputScales) -> bool:
-    """Return True if the extra channels of a model are optical flow, which is never named or standardized."""
-    is_unnamed = scales.extra_mean is None and scales.extra_name is None
-    return is_unnamed and getattr(model, "takes_flow", False)
-
-
 def resolve_inputs(model: nn.Module, scales: InputScales) -> None:
     """Mark four named or standardized channels as scalar. Earlier files and programs omit `takes_flow`."""
     if model.inputs.is_flow and (scales.extra_mean is not None or scales.extra_name is not None):
