@@ -3,10 +3,15 @@
 The coarse output is the logits of a linear probe on the patches of a frozen DINOv2-small, for the 11 classes
 of CamVid. They are upsampled bilinearly, and then averaged within superpixels. The probe and the layer are
 trained on train, the number of superpixels of each method is chosen on val, and all of test is evaluated.
+
+On DAVIS 2016, layers with RGB, raw flow and `fast_flow` segment validation frames at half size. The last one
+is evaluated again after training on the training videos, also in a `Segmenter`, which takes the full size.
+
 Times are processor times on one thread.
 """
 
 import copy
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -16,6 +21,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 import torch.nn.functional as F
+from PIL import Image
 from scipy.ndimage import binary_dilation
 from skimage.io import imread
 from skimage.segmentation import find_boundaries, slic
@@ -23,13 +29,14 @@ from torch import Tensor, nn
 
 from lib import cli
 from lib.cli.types import existing_dir
+from lib.datasets.davis import DAVISDataset
 from lib.layer import SuperpixelLayer
 from lib.postprocessing.pooling import pool, unpool
 from lib.runtime.errors import InputError, need
 from lib.runtime.threads import one_thread
 from lib.segmenter import Segmenter
 
-EXAMPLES = ("%(prog)s --camvid_root CamVid",)
+EXAMPLES = ("%(prog)s --camvid_root CamVid", "%(prog)s --davis_root DAVIS2016")
 
 N_CLASSES = VOID = 11
 FRAME_STEPS = {"train": 6, "val": 5, "test": 1}  # Consecutive frames are similar, so a subset is enough.
@@ -39,6 +46,10 @@ PIXELS_PER_PATCH = 16  # The frames are resized so that this many pixels become 
 BAND_WIDTH = 4  # pixels on each side of an annotated boundary
 BATCH_SIZE, SLIC_COMPACTNESS = 4, 20
 CROP_DIVISOR = 3  # The sides of a frame are this many times as long as those of a training crop.
+
+DAVIS_FRAMES = (12, 30)  # of each validation video
+DAVIS_COUNT = 100
+RAW_FLOW_SCALES = (2, 6, 20)
 
 Backbone = Callable[[Tensor], Tensor]  # maps images (B, 3, H, W), uint8, to features (B, C, h, w)
 # Maps images, their upsampled logits and a number of superpixels to the new logits and the superpixel labels.
@@ -51,6 +62,14 @@ class Split(NamedTuple):
     images: Tensor  # (N, 3, H, W), uint8
     targets: Tensor  # (N, H, W), uint8
     features: Tensor  # (N, C, h, w)
+
+
+class Clip(NamedTuple):
+    """An annotated frame of a video, as a batch of one."""
+
+    images: Tensor  # (1, 3, H, W), uint8
+    neighbors: tuple[Tensor, Tensor]
+    mask: Tensor  # (1, 1, H, W): 1 on the object, and 0 elsewhere
 
 
 def load_backbone() -> Backbone:
@@ -211,6 +230,86 @@ def compare_methods(root: Path, counts: Sequence[int], n_steps: int) -> dict[str
     return results
 
 
+def read_clip(dataset: DAVISDataset, idx: int, factor: int = 2) -> Clip:
+    """Read a frame with its neighbors, downsampled by `factor`."""
+
+    def downsample(pixels: np.ndarray) -> Tensor:
+        return torch.tensor(np.atleast_3d(Image.fromarray(pixels).reduce(factor))).movedim(-1, 0)[None]
+
+    frames = [dataset[each] for each in (idx - 1, idx, idx + 1)]
+    previous, images, following = (downsample(each.image_rgb) for each in frames)
+    fraction = downsample((frames[1].annotations[0] > 0).astype(np.float32))
+    return Clip(images, (previous, following), (fraction >= 0.5).float())
+
+
+@torch.no_grad()
+def score_objects(segment: Callable[[Clip], Tensor], clips: Sequence[Clip]) -> dict[str, float]:
+    """Return the mean IoU of the object with the superpixels that lie mostly on it."""
+    ious, counts = [], []
+    for clip in clips:
+        labels, truth = segment(clip), clip.mask.bool()
+        selected = unpool(pool(clip.mask, labels), labels) > 0.5
+        ious.append((selected & truth).sum() / (selected | truth).sum())
+        counts.append(len(labels.unique()))
+    return {"superpixels": float(np.mean(counts)), "object IoU": float(np.mean(ious))}
+
+
+def train_flow_layer(layer: SuperpixelLayer, train: DAVISDataset, n_steps: int) -> dict[str, float]:
+    """Train on one random frame per step, with fixed batch norms, and return the median times in seconds."""
+    optimizer, videos, times = torch.optim.Adam(layer.parameters(), lr=1e-4), train.sequence_keys, []
+    inner = [idx for idx in range(1, len(train) - 1) if videos[idx - 1] == videos[idx + 1]]
+    for idx in np.random.default_rng(0).choice(inner, n_steps):
+        images, neighbors, mask = read_clip(train, idx)
+        optimizer.zero_grad()
+        clock = [time.process_time()]
+        assignment = layer(images, DAVIS_COUNT, neighbors=neighbors).assignment
+        loss = F.l1_loss(assignment.reconstruct(mask), mask)  # the expected fraction of wrong labels
+        clock.append(time.process_time())
+        loss.backward()
+        clock.append(time.process_time())
+        layer._describe(images, neighbors=neighbors)  # repeats this part of the forward pass to time it
+        times.append(np.diff([*clock, time.process_time()]))
+        optimizer.step()
+    return dict(zip(("forward", "backward", "flow and descriptors"), np.median(times, axis=0), strict=True))
+
+
+def compare_flow(root: Path, n_steps: int) -> dict[str, dict[str, float]]:
+    """Return the scores of the layers on DAVIS 2016, and those of the flow model after training."""
+    lists = root / "DAVIS" / "ImageSets" / "480p"
+    train, val = (DAVISDataset(root, str(lists / name)) for name in ("train.txt", "val.txt"))
+    chosen = [idx for idx, file in enumerate(val.image_files) if int(file.stem) in DAVIS_FRAMES]
+    halved, whole = ([read_clip(val, idx, factor) for idx in chosen] for factor in (2, 1))
+    rgb_layer, flow_layer = (SuperpixelLayer.from_checkpoint(name) for name in ("fast", "fast_flow"))
+    pretrained = Segmenter.from_checkpoint("fast_flow")
+
+    def with_raw_flow(scale: float, clip: Clip) -> Tensor:
+        flow = pretrained.prepare(clip.images, neighbors=clip.neighbors).flow
+        return rgb_layer(
+            clip.images, DAVIS_COUNT, extra=scale * torch.tensor(flow).movedim(-1, 0)[None]
+        ).labels
+
+    def with_flow_layer(clip: Clip) -> Tensor:
+        return flow_layer(clip.images, DAVIS_COUNT, neighbors=clip.neighbors).labels
+
+    def with_merging(segmenter: Segmenter, clip: Clip) -> Tensor:
+        return segmenter.labels(clip.images, DAVIS_COUNT, neighbors=clip.neighbors)
+
+    results = {"RGB layer": score_objects(lambda clip: rgb_layer(clip.images, DAVIS_COUNT).labels, halved)}
+    for scale in RAW_FLOW_SCALES:
+        results[f"RGB layer with {scale} * flow"] = score_objects(partial(with_raw_flow, scale), halved)
+    results["flow layer"] = score_objects(with_flow_layer, halved)
+    results["flow segmenter"] = score_objects(partial(with_merging, pretrained), whole)
+    results["seconds per frame"] = train_flow_layer(flow_layer, train, n_steps)
+    with tempfile.TemporaryDirectory() as folder:
+        flow_layer.save_checkpoint(Path(folder, "trained.pth"))
+        trained = Segmenter.from_checkpoint(Path(folder, "trained.pth"))
+    results["trained flow layer"] = score_objects(with_flow_layer, halved)
+    results["trained flow segmenter"] = score_objects(partial(with_merging, trained), whole)
+    for name, row in results.items():
+        print_row(f"DAVIS, {name}", row)
+    return results
+
+
 def measure_cost(height: int, width: int, n_spixels: int) -> dict[str, float]:
     """Return the median time and the peak memory of the tensors of a forward and backward pass."""
     layer = SuperpixelLayer.from_checkpoint().train()
@@ -236,17 +335,22 @@ def print_row(name: str, row: dict[str, float]) -> None:
 
 def build_parser() -> cli.Parser:
     parser = cli.Parser(
-        __doc__, usage="[--camvid_root DIR]", examples=EXAMPLES, prog="python -m benchmarks.benchmark_layer"
+        __doc__,
+        usage="[--camvid_root DIR] [--davis_root DIR]",
+        examples=EXAMPLES,
+        prog="python -m benchmarks.benchmark_layer",
     )
     parser.add_argument(
         "--camvid_root",
         type=existing_dir,
-        help="read CamVid from this folder; without it, measure only the cost",
+        help="read CamVid from this folder; without a dataset, measure only the cost",
     )
     parser.add_argument(
         "--nspix", type=int, nargs="+", default=COUNTS, help="choose among these counts on val"
     )
     parser.add_argument("--train_iter", type=int, default=300, help="train the layer for this many steps")
+    parser.add_argument("--davis_root", type=existing_dir, help="read DAVIS 2016 from this folder")
+    parser.add_argument("--flow_iter", type=int, default=200, help="train the flow layer for this many steps")
     return parser
 
 
@@ -261,6 +365,8 @@ def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, float]]:
             print_row(name, results[name])
         if args.camvid_root is not None:
             results |= compare_methods(args.camvid_root, args.nspix, args.train_iter)
+        if args.davis_root is not None:
+            results |= compare_flow(args.davis_root, args.flow_iter)
     return results
 
 

@@ -5,6 +5,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from PIL import Image
+from skimage.data import grass
 
 from benchmarks import benchmark_layer
 
@@ -44,3 +45,24 @@ def test_scores_ignore_void_pixels():
     scores = benchmark_layer.evaluate(benchmark_layer.keep_logits, 0, torch.nn.Identity(), split)
     assert scores["mIoU"] == pytest.approx((8 / 10 + 6 / 8) / 2)
     assert (scores["accuracy"], scores["near boundaries"]) == pytest.approx((14 / 16, 10 / 12))
+
+
+def test_flow_finds_a_camouflaged_object(tmp_path, monkeypatch):
+    frames, masks = (tmp_path / "DAVIS" / name / "480p/patch" for name in ("JPEGImages", "Annotations"))
+    lists = tmp_path / "DAVIS/ImageSets/480p"
+    for folder in (frames, masks, lists):
+        folder.mkdir(parents=True)
+    for split in ("train", "val"):
+        (lists / f"{split}.txt").write_text("patch\n")
+    texture = grass()
+    for idx in range(3):
+        frame, mask = texture[:128, :192].copy(), np.zeros((128, 192), np.uint8)
+        patch = np.s_[30:94, 50 + 6 * idx : 120 + 6 * idx]
+        frame[patch], mask[patch] = texture[200:264, 200:270], 255
+        Image.fromarray(frame).save(frames / f"{idx:05}.jpg", quality=95)
+        Image.fromarray(mask).save(masks / f"{idx:05}.png")
+    for name, value in {"COST_SIZES": [], "DAVIS_FRAMES": [1], "DAVIS_COUNT": 24}.items():
+        monkeypatch.setattr(benchmark_layer, name, value)
+    results = benchmark_layer.main([f"--davis_root={tmp_path}", "--flow_iter=4"])
+    rgb, flow, trained = (results[f"{name} layer"]["object IoU"] for name in ("RGB", "flow", "trained flow"))
+    assert rgb + 0.1 < flow < trained
