@@ -32,6 +32,7 @@ from lib.cli.types import existing_dir
 from lib.datasets.davis import DAVISDataset
 from lib.layer import SuperpixelLayer
 from lib.postprocessing.pooling import pool, unpool
+from lib.preprocessing.image import as_batch
 from lib.runtime.errors import InputError, need
 from lib.runtime.threads import one_thread
 from lib.segmenter import Segmenter
@@ -234,7 +235,7 @@ def read_clip(dataset: DAVISDataset, idx: int, factor: int = 2) -> Clip:
     """Read a frame with its neighbors, downsampled by `factor`."""
 
     def downsample(pixels: np.ndarray) -> Tensor:
-        return torch.tensor(np.atleast_3d(Image.fromarray(pixels).reduce(factor))).movedim(-1, 0)[None]
+        return as_batch(np.atleast_3d(np.asarray(Image.fromarray(pixels).reduce(factor))))
 
     frames = [dataset[each] for each in (idx - 1, idx, idx + 1)]
     previous, images, following = (downsample(each.image_rgb) for each in frames)
@@ -284,9 +285,8 @@ def compare_flow(root: Path, n_steps: int) -> dict[str, dict[str, float]]:
 
     def with_raw_flow(scale: float, clip: Clip) -> Tensor:
         flow = pretrained.prepare(clip.images, neighbors=clip.neighbors).flow
-        return rgb_layer(
-            clip.images, DAVIS_COUNT, extra=scale * torch.tensor(flow).movedim(-1, 0)[None]
-        ).labels
+        assert flow is not None
+        return rgb_layer(clip.images, DAVIS_COUNT, extra=scale * as_batch(flow)).labels
 
     def with_flow_layer(clip: Clip) -> Tensor:
         return flow_layer(clip.images, DAVIS_COUNT, neighbors=clip.neighbors).labels
