@@ -11,7 +11,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
 MAX_README_WORDS, MAX_CHANGELOG_WORDS = 1400, 1500
-MAX_MANUAL_WORDS = 15_890  # The manual is docs/ without the API reference.
+MAX_MANUAL_WORDS = 16_300  # The manual is docs/ without the API reference.
 
 NONSTANDARD = (
     r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"

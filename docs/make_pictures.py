@@ -112,28 +112,6 @@ def make_adaptation() -> None:
     _save(_named_row(panels), "adaptation.jpg")
 
 
-def make_fusion() -> None:
-    """Make `fusion.jpg`: a frame of the demo clip, and the two outputs of the fusion network."""
-    previous, frame, following = (read_image(DEMO_DIR / f"clip/0000{idx}.jpg") for idx in range(3))
-    segmenter = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)
-    maps = segmenter.encode(segmenter.prepare(frame, neighbors=(previous, following)), N_SPIXELS)
-    boundaries = maps.extra_contours / segmenter.model.pipeline.max_extra_boundary
-    flow_colors = draw_flow(maps.picture.flow)[: frame.shape[0], : frame.shape[1]]
-    panels = {
-        "Video frame and optical flow": _with_inset(frame, flow_colors),
-        "Predicted embedding": draw_embedding(maps.embedding[0].movedim(0, -1).numpy()),
-        "Predicted boundary map": colormaps["magma"](boundaries, bytes=True)[..., :3],
-    }
-    _save(_named_row(panels), "fusion.jpg")
-
-
-def draw_embedding(embedding: np.ndarray) -> np.ndarray:
-    """Draw the first three principal components of an embedding (H, W, C) as colors, on a common scale."""
-    centered = embedding - embedding.mean(axis=(0, 1))
-    _, _, axes = np.linalg.svd(centered.reshape(-1, centered.shape[2]), full_matrices=False)
-    return (128 + 128 * centered @ axes[:3].T).clip(0, 255).astype(np.uint8)
-
-
 def draw_rgb_row() -> np.ndarray:
     """Draw an image, and the superpixels of SLIC and of the default model in their mean colors."""
     image_rgb = coffee()[10:370]
@@ -461,7 +439,6 @@ if __name__ == "__main__":
     make_animation(args.davis2017_root)
     make_rims()
     make_adaptation()
-    make_fusion()
     make_video()
     make_clicks()
     make_known_objects()

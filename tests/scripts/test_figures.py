@@ -6,9 +6,10 @@ from PIL import Image
 
 from benchmarks.benchmark_methods import format_table
 from demo import make_clip
-from docs import make_diagram, make_pictures
+from docs import make_diagram, make_flow_diagram, make_pictures
 from lib.files.images import read_image
 from lib.files.videos import open_video
+from lib.segmenter import Segmenter
 
 
 def test_sample_videos_are_those_of_the_generator():
@@ -79,3 +80,12 @@ def test_the_diagram_shows_every_intermediate_result():
     (axes,) = make_diagram.draw_diagram(panels).axes
     assert len(axes.images) == 6
     assert min(panel.std() for panel in panels.values()) > 20
+
+
+def test_the_flow_diagram_shows_every_intermediate_result():
+    pytest.importorskip("cv2")
+    segmenter = Segmenter.from_checkpoint("fast_flow")
+    panels = make_flow_diagram.compute_panels(segmenter)
+    (axes,) = make_flow_diagram.draw_diagram(segmenter.model, panels).axes
+    assert len(axes.images) == len(panels) == 9
+    assert min(panel.std(axis=(0, 1)).max() for panel in panels.values()) > 20
