@@ -1,6 +1,8 @@
 """Load images in worker processes."""
 
+import logging
 import math
+import multiprocessing
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -8,8 +10,11 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from lib.datasets.base import SegmentedImage, check_image
+from lib.runtime.notices import log_once
 from lib.runtime.ranks import n_ranks, rank
 from lib.runtime.signals import outlive_signals, signals_held_back
+
+logger = logging.getLogger(__name__)
 
 
 def evaluation_loader(dataset: Any, *, n_workers: int, first_idx: int = 0) -> Iterator[SegmentedImage]:
@@ -34,6 +39,13 @@ def usable_workers(n_workers: int) -> int:
 
     More workers are slower, and PyTorch warns about them. The samples do not depend on the number of workers.
     """
+    try:
+        if n_workers:
+            multiprocessing.Lock()  # It needs shared memory, as the queues of the workers do.
+    except OSError:
+        text = "there is no free shared memory, so `n_workers` is ignored; raise --shm-size in Docker"
+        log_once(logger, "shared memory", text)
+        return 0
     n_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     n_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     return min(n_workers, math.ceil((n_cores or 1) / n_local_ranks))

@@ -5,6 +5,7 @@ import shutil
 import sys
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -76,3 +77,9 @@ def test_workers_stop_before_the_shared_memory_is_full(n_free, warns, monkeypatc
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=n_free))
     assert len(list(load(TrainingCrops, n_workers=1, optional_workers=True))) == RECIPE.n_steps
     assert ("--shm-size" in caplog.text) == warns
+
+
+def test_training_starts_without_any_shared_memory(monkeypatch, caplog):
+    monkeypatch.setattr("multiprocessing.synchronize.Lock", Mock(side_effect=OSError(28, "No space left")))
+    assert len(list(load(TrainingCrops, n_workers=2, optional_workers=True))) == RECIPE.n_steps
+    assert "--shm-size" in caplog.text
