@@ -303,7 +303,8 @@ def _score_images_of_rank(
 ) -> Generator[tuple[str, list[Scores]], None, None]:
     """Segment the images of this rank; other processes compute the metrics meanwhile."""
     largest = max(setting.n_spixels or 1 for _, setting in runs)  # Labels from files request no number.
-    pool = ProcessPoolExecutor(usable_workers(n_workers), initializer=outlive_signals) if n_workers else None
+    n_workers = usable_workers(n_workers)
+    pool = ProcessPoolExecutor(n_workers, initializer=outlive_signals) if n_workers else None
     pending: deque[tuple[str, Future]] = deque()
     try:
         for image in evaluation_loader(dataset, n_workers=n_workers, first_idx=first_idx):
