@@ -97,7 +97,7 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     depth = Image.fromarray((1000 + 500 * labels).astype(np.uint16))
     files = {"image.jpg": image, "frame.jpg": image, "depth.png": depth}
     files |= {"images/a.jpg": image, "masks/a.png": truth}
-    files |= {"00000.png": truth, "frames/0.jpg": image, "annotations/0.png": truth}
+    files |= {"00000.png": truth, "frames/0.jpg": image, "annotations/0.png": truth, "corrected/1.png": truth}
     for name in "ab":
         files |= {f"data/{name}.jpg": image, f"data/{name}.png": truth, f"depth/{name}.png": depth}
         files |= {f"videos/images/{name}/0.jpg": image, f"videos/masks/{name}/0.png": truth}
