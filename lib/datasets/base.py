@@ -54,8 +54,8 @@ class SegmentedImage(NamedTuple):
     # The first n_vector_channels of `extra` are pairs (dy, dx) in pixels of this image, such as flow. Crops
     # flip and scale them with the image.
     n_vector_channels: int = 0
-    is_scaled: bool = False  # True if `image_rgb` is already the result of `scale_image`; see `check_image`
     neighbors: Neighbors[np.ndarray] = NO_NEIGHBORS  # the frames that the flow leads to, like `image_rgb`
+    is_scaled: bool = False  # True if `image_rgb` is already the result of `scale_image`; see `check_image`
 
     @property
     def channel_inputs(self) -> dict[str, Any]:
