@@ -176,7 +176,10 @@ class ObjectMap:
                 continue
             point = click.y - part.view.top, click.x - part.view.left
             is_positive = idx in part.positives
-            is_negative = click.kind == (NOT_THIS if click.name == part.name else CUT_OUT)
+            if click.name == part.name:
+                is_negative = click.kind == NOT_THIS
+            else:  # `_spare_other_objects` handles the objects that were clicked before this one.
+                is_negative = click.kind == CUT_OUT and bool(selector.mask.any())
             has_data = part.view.has(click.x, click.y) and regions.labels[point] >= 0
             if has_data and (is_positive or is_negative):
                 selector.add(point, is_positive=is_positive)
@@ -186,7 +189,7 @@ class ObjectMap:
         return selector.mask
 
     def _spare_other_objects(self, part: _Part, selector: ObjectSelector, regions: np.ndarray) -> None:
-        """Repeat the first clicks of earlier objects as negative ones, if the part has taken their regions.
+        """Apply the first clicks of earlier objects as negative ones, if the part has taken their regions.
 
         These clicks had nothing to remove before the part's own first click. With flow, a click on a rider
         would therefore take the whole horse. `regions` is the map (H, W) of the fine regions in the view.

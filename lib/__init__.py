@@ -7,7 +7,7 @@
 2. `encoding/` runs the networks of `model.py`, and returns pixel features and boundary maps.
 3. `oversegmentation.py` clusters the features into fine superpixels, with the iteration in `slic.py`.
 4. `hierarchy.py` merges, refines and upsamples them, with the operations in `postprocessing/`.
-5. `superpixels.py` holds the result, and `interactive.py` selects objects in it by clicks.
+5. `superpixels.py` holds the result, and `interactive/` selects objects in it by clicks.
 
 `video/` extends these steps to videos, with tracking, the video graph, supervoxels and mask propagation.
 `layer.py` offers the trainable part of these steps as a module for other networks.

@@ -14,7 +14,7 @@ from lib.postprocessing.doubling import Doubling
 from lib.preprocessing.image import Picture
 from lib.preprocessing.resampling import average_blocks
 from lib.runtime.defaults import SHIPPED_WEIGHTS
-from lib.runtime.pipeline_settings import HALF_RESOLUTION, PipelineSettings
+from lib.runtime.pipeline_settings import HALF_RESOLUTION, IGNORED_SETTINGS, PipelineSettings
 from ssn_superpixels import Segmenter, load_model, shipped_weights, superpixels
 
 IMAGE = coffee()[60:317, 150:451]  # 257x301: odd sides, and just large enough to be halved
@@ -47,9 +47,7 @@ def test_the_default_model_is_fast(regions):
 
 
 def test_checkpoints_state_their_resolution():
-    unused = {
-        name: getattr(HALF_RESOLUTION, name) for name in ("thin_width", "small_area", "guided_small_area")
-    }
+    unused = {name: getattr(HALF_RESOLUTION, name) for name in ("thin_width", *IGNORED_SETTINGS)}
     assert load_model("fast").model.pipeline._replace(**unused) == HALF_RESOLUTION
     assert load_model("fast_flow").model.pipeline.downsampling == 2
     assert load_model("contour").model.pipeline == PipelineSettings()

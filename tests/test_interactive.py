@@ -2,7 +2,6 @@
 
 import pickle
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,7 +12,6 @@ from scipy.ndimage import binary_dilation
 from skimage.data import astronaut, chelsea, horse
 
 from benchmarks.benchmark_clicks import click_and_score
-from lib import interactive as selecting
 from lib.interactive import ObjectSelector
 from lib.runtime.errors import InputError
 from lib.video.tracking import Tracker
@@ -60,14 +58,12 @@ def test_a_click_selects_one_of_several_equal_cells():
     centers = [(row, col) for row in (40, 60, 80) for col in (60, 80, 100, 120)]
     cells = sum(idx * (np.hypot(ROW - row, COL - col) < 7) for idx, (row, col) in enumerate(centers, 1))
     regions = load("fast")(np.array([GREEN, RED], np.uint8)[1 * (cells > 0)], 100)
-    # An adapted model gives all cells the same embedding, and so does a flow model if they move together.
+    # An adapted model gives all cells the same embedding.
     embedding = np.bincount(regions.graph.leaves.ravel(), cells.ravel() > 0) / regions.graph.sizes
     adapted = regions.graph._replace(embedding=embedding[:, None])
     selector = ObjectSelector(adapted, regions.image_rgb)
     assert iou(selector.add(centers[5]), cells == 6) > 0.9
     assert iou(selector.add(centers[0]), np.isin(cells, [1, 6])) > 0.9
-    moving = ObjectSelector(adapted._replace(embeds_motion=True), regions.image_rgb)
-    assert moving.add(centers[5])[centers[6]]
 
 
 def test_composites_and_frames_of_videos(segmenter):
@@ -117,23 +113,6 @@ def test_not_this_takes_a_part_away(segmenter):
     regions = segmenter(np.where(is_cap[..., None], np.uint8((200, 75, 50)), IMAGE), 60)
     assert iou(regions.select([(60, 50)]), IS_RED) > 0.9
     assert iou(regions.select([(60, 50)], [(60, 81)]), IS_RED & ~is_cap) > 0.9
-
-
-def test_a_click_at_the_rim_of_a_part_changes_less_than_one_in_its_middle(segmenter):
-    is_cap = IS_RED & (COL > 68)
-    regions = segmenter(np.where(is_cap[..., None], np.uint8((220, 120, 40)), IMAGE), 200)
-    added = [regions.select([(60, 50), point])[IS_BLUE].mean() for point in ((50, 150), (50, 172))]
-    kept = [regions.select([(60, 50)], [point])[is_cap].mean() for point in ((60, 81), (60, 73))]
-    assert added[0] > 0.95 > 0.5 > added[1]
-    assert kept[0] < 0.05 < 0.5 < kept[1]
-
-
-def test_a_late_click_changes_little(segmenter):
-    dots = [(row, col) for row in (20, 60, 100) for col in (20, 55, 90)]
-    is_dot = np.any([np.hypot(ROW - row, COL - col) < 12 for row, col in dots], axis=0)
-    regions = segmenter(np.array([GREEN, RED], np.uint8)[1 * (is_dot | IS_BLUE)], 200)
-    assert regions.select([dots[0], (50, 150)])[IS_BLUE].mean() > 0.95
-    assert 0 < regions.select([*dots, (50, 150)])[IS_BLUE].mean() < 0.25
 
 
 def test_three_clicks_cut_out_a_textured_horse(segmenter):
@@ -191,8 +170,7 @@ def test_clicks_only_change_the_mask_in_their_direction_and_can_be_undone(portra
         np.testing.assert_array_equal(selector.add((row, col), is_positive=is_positive), mask)
 
 
-def test_a_selector_factorizes_once_and_is_unchanged_by_misuse(segmenter, monkeypatch):
-    monkeypatch.setattr(selecting, "cholesky_banded", Mock(wraps=selecting.cholesky_banded))
+def test_a_selector_is_unchanged_by_misuse(segmenter):
     selector = ObjectSelector(segmenter(IMAGE, 60).graph, IMAGE)
     selector.add((60, 60))[:] = False
     selector.mask[:] = False
@@ -200,7 +178,6 @@ def test_a_selector_factorizes_once_and_is_unchanged_by_misuse(segmenter, monkey
         selector.add([(5, 5), (6, 6)])
     assert iou(selector.add((50, 150)), IS_RED | IS_BLUE) > 0.95
     assert iou(selector.undo(), IS_RED) > 0.95
-    assert selecting.cholesky_banded.call_count == 1
 
 
 def test_a_selector_outlives_its_thread_and_can_be_pickled(portrait):

@@ -1,3 +1,8 @@
-"""Interactive segmentation: select an object with clicks, on the graph of the fine regions of an image."""
+"""Interactive segmentation: select an object with clicks, on the graph of the fine regions of an image.
 
-from lib.interactive.selector import Click, ObjectSelector, select_object
+`regions.py` describes the regions, and `cues.py` turns them and the clicks into the inputs of `network.py`.
+`rules.py` turns its output into a mask, and `selector.py` runs these steps for each click.
+"""
+
+from lib.interactive.cues import Click
+from lib.interactive.selector import ClickedImage, ObjectSelector, create_selector, select_object

@@ -61,9 +61,7 @@ class FullResolutionPlanner(Planner):
 
 
 class FragmentClustering(Clustering):
-    """Dissolve thin fragments by their shape alone. A point of focus may select a disconnected object."""
-
-    selects_connected = False
+    """Dissolve thin fragments by their shape alone."""
 
     def _split_clusters(self, maps: PixelMaps, labels: np.ndarray, objects: np.ndarray | None) -> np.ndarray:
         labels = super()._split_clusters(maps, labels, objects)

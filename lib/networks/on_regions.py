@@ -12,7 +12,7 @@ from lib.networks.detector import ContourNetwork
 
 def mlp(n_inputs: int, n_hidden: int, n_outputs: int) -> nn.Sequential:
     """Return a perceptron with one hidden layer."""
-    return nn.Sequential(nn.Linear(n_inputs, n_hidden), nn.ReLU(inplace=True), nn.Linear(n_hidden, n_outputs))
+    return nn.Sequential(nn.Linear(n_inputs, n_hidden), nn.ReLU(), nn.Linear(n_hidden, n_outputs))
 
 
 def sample_context(context: Sequence[tuple[Tensor, float]], centers: np.ndarray) -> Tensor:

@@ -31,8 +31,6 @@ class Boundaries(NamedTuple):
 
     lengths: np.ndarray  # in pixel sides
     log_strengths: np.ndarray | None = None  # sum of log(0.05 + boundary map); None without a boundary map
-    # That sum for interactive segmentation, if it differs because extra channels add to the boundary map
-    log_click_strengths: np.ndarray | None = None
 
     def apply(self, function: Callable[[np.ndarray], np.ndarray]) -> "Boundaries":
         """Apply a function to each of the sums that are present."""
@@ -234,20 +232,17 @@ def _find_edges(
 ) -> tuple[np.ndarray, Boundaries]:
     """Return the `edges` and `boundaries` of a `RegionGraph`, given boundary maps downsampled by `factor`."""
     sides = boundary_pixel_pairs(leaves)
-    logarithms = []
+    log_strengths = None
     if contours is not None:
         indices = sides
         if factor > 1:
             rows, cols = np.divmod(sides, leaves.shape[1])
             indices = rows // factor * contours.shape[1] + cols // factor
-        maps = [contours.take(indices)]
+        strengths = contours.take(indices)
         if extra_contours is not None:
-            # For clicks, the added map is compressed to less than 1. Larger values would cut off the regions
-            # along the inside of an object boundary from the random walk.
-            extra = extra_contours.take(indices)
-            maps = [maps[0] + extra, maps[0] + extra / (1 + extra)]
-        logarithms = [np.log(BOUNDARY_OFFSET + np.maximum(*each)) for each in maps]
-    return combine_edges(leaves.take(sides), n_regions, Boundaries(np.ones(sides.shape[1]), *logarithms))
+            strengths = strengths + extra_contours.take(indices)
+        log_strengths = np.log(BOUNDARY_OFFSET + np.maximum(*strengths))
+    return combine_edges(leaves.take(sides), n_regions, Boundaries(np.ones(sides.shape[1]), log_strengths))
 
 
 def combine_edges(pairs: np.ndarray, n_regions: int, boundaries: Boundaries) -> tuple[np.ndarray, Boundaries]:

@@ -5,7 +5,9 @@ from typing import NamedTuple
 # The fields of `PipelineSettings` that only the stages of earlier checkpoints read.
 FRAGMENT_SETTINGS = ("dissolves_only_lines", "min_dissolved_width")
 GATE_SETTINGS = ("learned_channel_weight", "learned_flow_weight", "foreground_weight", "full_confidence")
-EARLIER_SETTINGS = ["small_area", "guided_small_area", "thin_width", *FRAGMENT_SETTINGS, *GATE_SETTINGS]
+_CLICK_SETTINGS = ("click_color_weight", "click_vote_offset", "n_click_iterations")
+IGNORED_SETTINGS = ("small_area", "guided_small_area", *_CLICK_SETTINGS)  # No stage reads these.
+EARLIER_SETTINGS = [*IGNORED_SETTINGS, "thin_width", *FRAGMENT_SETTINGS, *GATE_SETTINGS]
 
 
 class PipelineSettings(NamedTuple):
@@ -32,13 +34,6 @@ class PipelineSettings(NamedTuple):
         get wider ones. With None, only `fine_factor` sets their number.
     n_refinement_rounds : int
         Rounds of boundary refinement. Each round moves a boundary by at most one pixel.
-    click_color_weight : float
-        Weight of the color models in interactive segmentation.
-    click_vote_offset : float
-        In interactive segmentation, each region is pulled toward the label of its neighbors. That pull fades
-        if the total conductance to the neighbors is below this value, as it is behind strong boundaries.
-    n_click_iterations : int
-        Number of mean-field updates of the color models and of that pull, for each click.
     max_extra_boundary : float
         The boundary map of the extra channels is clipped at this value; the RGB boundary map is at most 1.
         Higher values favor the objects that the channels show, but line them with thin superpixels. A
@@ -52,7 +47,7 @@ class PipelineSettings(NamedTuple):
     """
 
     # The position of the `EARLIER_SETTINGS` among the fields is part of the interface.
-    # The settings for RGB were chosen on BSDS500 val, and those of clicks also on DAVIS train and val.
+    # The settings for RGB were chosen on BSDS500 val.
     downsampling: int = 1
     min_pixels: int = 0
     min_spixel_width: float = 8.0
@@ -95,7 +90,4 @@ HALF_RESOLUTION = PipelineSettings(
     dissolves_only_lines=True,
     min_dissolved_width=11.0,
     n_refinement_rounds=18,
-    click_color_weight=0.85,
-    click_vote_offset=0.02,
-    n_click_iterations=10,
 )

@@ -20,7 +20,7 @@ from lib.optflow.consistency import find_origins, find_targets, zero_unknown
 from lib.postprocessing.connectivity import OUTSIDE, find_components, label_of_regions
 from lib.postprocessing.doubling import Doubling
 from lib.postprocessing.refinement import settle_borders
-from lib.postprocessing.region_graph import Boundaries, RegionGraph
+from lib.postprocessing.region_graph import RegionGraph
 from lib.postprocessing.upsampling import upsample_labels
 from lib.preprocessing.image import Picture
 from lib.preprocessing.raw_image import Contrast
@@ -59,7 +59,7 @@ class FrameRegions:
             leaves=graph.leaves.astype(np.min_scalar_type(-len(graph.sizes))),
             means=graph.means.astype(np.float32),
             edges=graph.edges.astype(np.int32),
-            boundaries=Boundaries(*graph.boundaries[:2]).apply(lambda sums: sums.astype(np.float32)),
+            boundaries=graph.boundaries.apply(lambda sums: sums.astype(np.float32)),
             contours=None
             if graph.contours is None
             else np.rint(255 * graph.contours.clip(0, 1)).astype(np.uint8),

@@ -95,7 +95,7 @@ def _join(graphs: Sequence[RegionGraph], contacts: Sequence[coo_array]) -> Regio
         sizes=np.concatenate([graph.sizes for graph in graphs]),
         means=np.concatenate([graph.means for graph in graphs]),
         edges=np.hstack([edges for edges, _ in parts]),
-        boundaries=Boundaries(*np.hstack([np.array(boundaries[:2]) for _, boundaries in parts])),
+        boundaries=Boundaries(*np.hstack([np.array(boundaries) for _, boundaries in parts])),
     )
 
 

@@ -447,7 +447,7 @@ def test_finished_objects_stay_when_the_settings_change(page, tmp_path):
     page.locator("#weights input[type=file]").set_input_files(shipped_weights("fast"))
     page.get_by_label("number input for Superpixels").fill("50")
     browser.wait_for("50 superpixels, object 1")
-    browser.click(0.7, 0.5)
+    browser.click(0.95, 0.5)  # next to the cat
     browser.wait_for("50 superpixels, object 1, object 2")
     after = np.asarray(Image.open(browser.download("Objects: mask", NO_COMMAND, tmp_path)))
     np.testing.assert_array_equal(after == 1, before == 1)

@@ -1,0 +1,92 @@
+"""The rules that turn the logits of the click network into a mask. They hold for any weights.
+
+A positive click only adds pixels, and a negative click only removes pixels. In the regions that a click does
+not change, the mask stays exactly as it was. Each clicked pixel keeps its label, if necessary as a detail
+within its region. Lengths are fractions of the square root of the segmented area.
+"""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+from scipy.ndimage import binary_dilation, label
+from skimage.draw import disk
+
+from lib.interactive.cues import Click
+from lib.interactive.regions import Regions
+from lib.postprocessing.connectivity import OUTSIDE
+
+# With flow, a click reaches across an occlusion of this width. Wider ones would join objects that move alike.
+_MAX_OCCLUSION = 0.15
+# A detail is a component that is smaller than a region: within this radius of the click, less than 15 % of
+# the pixels have its color, up to an RGB distance of 70.
+_DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
+_MIN_OBJECT_PIXELS = 64  # A first click on a smaller detail, such as a nostril, selects the object around it.
+
+
+def change_regions(
+    regions: Regions, mask: np.ndarray, click: Click, logits: np.ndarray, *, connected: bool = True
+) -> np.ndarray:
+    """Return the mask (H, W) after a click, given the logits (R,) of the network.
+
+    If `connected`, only regions that are connected to the click change, so it cannot undo distant work.
+    """
+    coverage = regions.coverage(mask)
+    changeable = 1 - coverage if click.is_positive else coverage
+    is_changed = (changeable > 0) & ((logits > 0) == click.is_positive)
+    if connected and is_changed.any():
+        clicked = regions.leaves[click.point]
+        is_gap = ~is_changed
+        is_gap[clicked] = False
+        limit = _MAX_OCCLUSION if click.is_positive and regions.embedding_kind == "motion" else 0
+        is_changed &= np.isfinite(regions.measure_gaps(clicked, is_gap, limit))
+    if not is_changed.any():
+        return mask.copy()
+    changed = regions.to_pixels(is_changed)
+    return mask | changed if click.is_positive else mask & ~changed
+
+
+def hits_detail(regions: Regions, image_rgb: np.ndarray, mask: np.ndarray, click: Click) -> bool:
+    """Return True if a click means only a detail, and not the regions around it."""
+    detail, fraction = _find_detail(regions, image_rgb, click.point)
+    return fraction < _DETAIL_FRACTION and (len(detail) >= _MIN_OBJECT_PIXELS or bool(mask.any()))
+
+
+def set_details(
+    regions: Regions, image_rgb: np.ndarray, mask: np.ndarray, clicks: Sequence[Click]
+) -> np.ndarray:
+    """Return a copy of a mask, in which each click that disagrees with it has set its detail."""
+    mask = mask.copy()
+    for click in clicks:
+        if mask[click.point] != click.is_positive:
+            opposite = [other.point for other in clicks if other.is_positive != click.is_positive]
+            gap = min((math.dist(click.point, point) for point in opposite), default=math.inf)
+            detail, _ = _find_detail(regions, image_rgb, click.point, gap)
+            mask.put(detail, click.is_positive)
+    return mask
+
+
+def drop_fragments(mask: np.ndarray, removed: np.ndarray, clicks: Sequence[Click]) -> np.ndarray:
+    """Remove the tiny components without a click that a removed area leaves behind.
+
+    They remain where an initial mask does not follow the boundaries of the regions.
+    """
+    components, _ = label(mask)
+    adjacent = np.unique(components[binary_dilation(removed, np.ones((3, 3)))])
+    tiny = adjacent[np.bincount(components.ravel())[adjacent] < _MIN_OBJECT_PIXELS]
+    return mask & ~np.isin(components, np.setdiff1d(tiny, [components[click.point] for click in clicks]))
+
+
+def _find_detail(
+    regions: Regions, image_rgb: np.ndarray, point: tuple[int, int], gap: float = math.inf
+) -> tuple[np.ndarray, float]:
+    """Return the flat indices of similar colors in a disk around a point, and their fraction of it.
+
+    The disk stays clear of an opposite click that is `gap` pixels away.
+    """
+    radius = max(1, min(_DETAIL_RADIUS * regions.side, gap - 1))
+    pixels = disk(point, radius, shape=regions.leaves.shape)
+    differences = image_rgb[pixels] - image_rgb[point].astype(float)
+    is_similar = np.linalg.norm(differences, axis=1) < _DETAIL_TOLERANCE
+    is_similar &= regions.leaves[pixels] != OUTSIDE
+    return np.ravel_multi_index(pixels, regions.leaves.shape)[is_similar], is_similar.mean()
