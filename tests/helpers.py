@@ -14,10 +14,12 @@ from scipy.io import savemat
 from scipy.ndimage import gaussian_filter
 
 from lib import cli
+from lib.datasets.davis import read_split
 from lib.files.gdal import import_rasterio
 from lib.files.images import accept_image
 from lib.pairing.sequences import list_in_order
 from lib.preprocessing.scaling import show_image
+from scenes import move_disks
 
 # (shape of an image, number of superpixels), with edge cases of the grid.
 SHAPES_AND_COUNTS = [
@@ -180,3 +182,16 @@ def insert_png_chunk(path, kind, data, *, before=b"IDAT"):
     at = content.index(before) - 4
     chunk = struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
     path.write_bytes(content[:at] + chunk + content[at:])
+
+
+def write_davis_splits(folder):
+    """Write a DAVIS 2017 with one training and one validation video, which have two objects."""
+    frames, labels = move_disks([[(row, 20 + 3 * idx) for idx in range(12)] for row in (18, 50)], (68, 96))
+    root, videos = folder / "DAVIS", [read_split(split)[0] for split in ("train", "val")]
+    for folder in ("JPEGImages", "Annotations", "ImageSets"):
+        (root / folder / "480p").mkdir(parents=True)
+    for video in videos:
+        for file in write_frames(root / "JPEGImages/480p" / video, frames):
+            file.rename(file.with_suffix(".jpg"))
+        write_frames(root / "Annotations/480p" / video, labels)
+    (root / "ImageSets/480p/train.txt").write_text("\n".join(videos))

@@ -164,7 +164,7 @@ def start(program, stdout=subprocess.PIPE, **options):
 @pytest.mark.slow
 def test_all_scripts_answer_before_pytorch_is_loaded():
     scripts = sorted(path.stem for path in cli.REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
-    assert len(scripts) == 16
+    assert len(scripts) == 17
     done = start(
         f"import importlib, sys\nfor name in {scripts}: importlib.import_module(name).build_parser()\n"
         "print({'torch', 'numpy', 'skimage', 'h5py', 'gradio'} & set(sys.modules))"

@@ -30,6 +30,7 @@ SHORTENED = {
     "train_optflow_composite_model": f"{_TRAINING} {_SPLITS}",
     "train_contours": "--train_iter 1 --nworkers 0",
     "train_propagation": "--n_clips 1 --train_iter 1",
+    "train_clicks": "--n_scenes 2 --train_iter 1",
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
@@ -98,6 +99,8 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     files = {"image.jpg": image, "frame.jpg": image, "depth.png": depth}
     files |= {"images/a.jpg": image, "masks/a.png": truth}
     files |= {"00000.png": truth, "frames/0.jpg": image, "annotations/0.png": truth, "corrected/1.png": truth}
+    files |= {"DUTS-TR/DUTS-TR-Image/a.jpg": image, "DUTS-TR/DUTS-TR-Mask/a.png": truth}
+    files |= {"COCO_MVal/img/a.jpg": image, "COCO_MVal/gt/a.png": truth}
     for name in "ab":
         files |= {f"data/{name}.jpg": image, f"data/{name}.png": truth, f"depth/{name}.png": depth}
         files |= {f"videos/images/{name}/0.jpg": image, f"videos/masks/{name}/0.png": truth}
@@ -140,7 +143,7 @@ def test_examples_run(script, monkeypatch):
     if script == "benchmarks.benchmark_gpu":
         monkeypatch.setattr(module, "FRAME", (60, 92))
         monkeypatch.setattr(module, "N_REPEATS", 1)
-    if script == "train_propagation":
+    if script in ("train_propagation", "train_clicks"):
         monkeypatch.setattr(
             propagation_clips, "SETTINGS", propagation_clips.ClipSettings(size=(96, 64), n_crowd=(6, 12))
         )

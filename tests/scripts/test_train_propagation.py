@@ -12,13 +12,12 @@ import torch
 
 import lib
 import train_propagation
-from helpers import fails_with, write_frames
-from lib.datasets.davis import read_split
+from helpers import fails_with, write_davis_splits
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.propagation import sweeps
 from lib.training.run_folder import read_log
 from lib.training.scenes import propagation_clips
-from scenes import make_clip, move_disks
+from scenes import make_clip
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
 SMALL_CLIPS = propagation_clips.ClipSettings(size=(96, 64), n_crowd=(6, 12))
@@ -28,15 +27,7 @@ SMALL_CLIPS = propagation_clips.ClipSettings(size=(96, 64), n_crowd=(6, 12))
 def argv(tmp_path, bsds_root, monkeypatch):
     """Options for a DAVIS 2017 with one training and one validation video, which have two objects."""
     monkeypatch.setattr(propagation_clips, "SETTINGS", SMALL_CLIPS)
-    frames, labels = move_disks([[(row, 20 + 3 * idx) for idx in range(12)] for row in (18, 50)], (68, 96))
-    root, videos = tmp_path / "DAVIS", [read_split(split)[0] for split in ("train", "val")]
-    for folder in ("JPEGImages", "Annotations", "ImageSets"):
-        (root / folder / "480p").mkdir(parents=True)
-    for video in videos:
-        for file in write_frames(root / "JPEGImages/480p" / video, frames):
-            file.rename(file.with_suffix(".jpg"))
-        write_frames(root / "Annotations/480p" / video, labels)
-    (root / "ImageSets/480p/train.txt").write_text("\n".join(videos))
+    write_davis_splits(tmp_path)
     for split in ("val", "test"):  # These must not be needed.
         shutil.rmtree(bsds_root / "BSDS500/data/images" / split)
     return [f"--davis_root={tmp_path}", f"--bsds_root={bsds_root}", f"--out_dir={tmp_path / 'log'}"]

@@ -1,0 +1,111 @@
+"""train_clicks.py trains on generated scenes, and its result answers clicks."""
+
+import shutil
+import signal
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import lib
+import train_clicks
+from helpers import fails_with, write_davis_splits
+from lib.interactive.cues import Cues
+from lib.interactive.network import load_click_network
+from lib.runtime.signals import Stop, stop_flag
+from lib.training.clicks.episodes import Episode
+from lib.training.clicks.run import validate
+from lib.training.run_folder import read_log
+from lib.training.scenes import propagation_clips
+from lib.training.scenes.click_scenes import SceneGenerator
+from scenes import make_scene, make_scenes
+from ssn_superpixels import Segmenter
+
+
+@pytest.fixture
+def argv(tmp_path, bsds_root, monkeypatch):
+    """Options for tiny datasets in their official layouts. DUTS and COCO hold each image twice."""
+    small = propagation_clips.ClipSettings(size=(96, 64), n_frames=6, n_crowd=(6, 12))
+    monkeypatch.setattr(propagation_clips, "SETTINGS", small)
+    write_davis_splits(tmp_path)
+    for images, masks in (("duts/DUTS-TR-Image", "duts/DUTS-TR-Mask"), ("coco/img", "coco/gt")):
+        for folder in (images, masks):
+            (tmp_path / folder).mkdir(parents=True)
+        for idx, scene in enumerate(2 * make_scenes("rgb", 3)):
+            Image.fromarray(scene.image_rgb).save(tmp_path / images / f"{idx}.jpg")
+            Image.fromarray(np.uint8(255 * scene.annotations[0])).save(tmp_path / masks / f"{idx}.png")
+    for folder in (bsds_root / "BSDS500/data").glob("*/"):
+        first = min(folder.glob("train/[!.]*.[jm]*"))
+        shutil.copy(first, first.with_stem("124084"))  # an image of GrabCut
+        for split in ("val", "test"):  # These must not be needed.
+            shutil.rmtree(folder / split)
+    roots = {"duts": tmp_path / "duts", "coco": tmp_path / "coco", "bsds": bsds_root, "davis": tmp_path}
+    return [*(f"--{name}_root={root}" for name, root in roots.items()), f"--out_dir={tmp_path / 'log'}"]
+
+
+@pytest.fixture
+def splits(argv, monkeypatch):
+    """The training and the validation data that the script chooses."""
+    with monkeypatch.context() as patch:
+        patch.setattr(lib, "build_click_examples", lambda data, *_: data)
+        patch.setattr(lib, "train_click_network", Mock())
+        train_clicks.main(argv)
+        return lib.train_click_network.call_args.args[:2]
+
+
+@pytest.mark.slow
+def test_the_trained_network_answers_a_click(argv, capsys):
+    weights = train_clicks.main([*argv, "--n_scenes=6", "--train_iter=2"])
+    log = read_log(weights.with_suffix(".jsonl"))
+    assert log[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "regret"}
+    assert lib.read_checkpoint(weights)["score"] == max(line["score"] for line in log)
+    regions = Segmenter.from_checkpoint()(make_scene().image_rgb, 20)
+    assert (regions.selector(weights=weights).add((48, 42)) != regions.select([(48, 42)])).any()
+    assert "would be overwritten" in fails_with(train_clicks.main, argv, capsys)
+
+
+def test_validation_images_and_grabcut_are_not_trained_on(splits):
+    for name in ("salient", "instances", "stills"):
+        train, val = (getattr(data, name).image_files for data in splits)
+        assert min(len(train), len(val)) > 0
+        assert not {file.read_bytes() for file in train} & {file.read_bytes() for file in val}
+        assert "124084" not in {file.stem for file in train + val}
+
+
+@pytest.mark.slow
+def test_scenes_of_every_kind_show_objects(splits):
+    generator, kinds = SceneGenerator(splits[0], np.random.default_rng(0)), set()
+    for scene in (generator.make_scene() for _ in range(100)):
+        assert (scene.image_rgb.shape, scene.image_rgb.dtype) == ((*scene.annotations[0].shape, 3), np.uint8)
+        if scene.name == "bars":
+            is_bar = ~scene.image_rgb.any(axis=(0, 2))
+            assert is_bar.mean() > 0.4
+            assert not any(each[:, is_bar].any() for each in (*scene.neighbors, *scene.annotations))
+        if scene.annotations[0].any():
+            kinds.add(scene.name)
+    assert kinds >= {"photo", "instance", "mosaic", "pasted", "collage", "depth", "exact flow", "bars"}
+
+
+@pytest.mark.slow
+def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
+    examples, rng = lib.build_click_examples(splits[0], 3, "training"), np.random.default_rng(0)
+    episodes = [Episode(each, Cues(each.regions), rng) for each in 10 * examples]
+    assert {each.mask.any() for each in episodes} == {False, True}
+    for episode in (each for each in episodes if each.iou < 1):
+        episode.click()
+        point, is_positive = episode.clicks[-1]
+        assert episode.truth[point] == is_positive != episode.mask[point]
+    scores = []
+    for n_steps in (1, 24):
+        lib.train_click_network(examples, examples[-1:], tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
+        scores.append(validate(load_click_network(tmp_path / f"{n_steps}.pth"), 3 * examples))
+    assert scores[1] > scores[0] + 0.1
+
+
+@pytest.mark.slow
+def test_a_signal_stops_the_generation_of_scenes(splits):
+    with stop_flag.set_by_signals():
+        signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(Stop):
+            lib.build_click_examples(splits[0], 20, "training")
