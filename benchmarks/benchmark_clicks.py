@@ -19,7 +19,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 from PIL import Image
-from skimage.segmentation import random_walker
+from skimage.segmentation import flood, random_walker
 
 from benchmarks.frame_flow import estimate_frame_flow
 from lib import cli
@@ -56,15 +56,24 @@ def read_rgb(path: Path, size: Sequence[int] | None) -> Image.Image:
         return image.convert("RGB").resize(image.size if size is None else (size[0], size[1]))
 
 
-def find_click(truth: np.ndarray, mask: np.ndarray) -> Click | None:
-    """Return the wrong pixel that is farthest from all correct and void ones, or None if none is wrong."""
+def find_click(truth: np.ndarray, mask: np.ndarray, depth: float = 1.0) -> Click | None:
+    """Return the wrong pixel that is farthest from all correct and void ones, or None if none is wrong.
+
+    With a `depth` below 1, return a random pixel at that fraction of the distance, within the same error.
+    """
     clicks = []
     for wrong, is_positive in ((truth & ~mask, True), (~truth & mask, False)):
         padded = np.pad(np.ma.filled(wrong, False), 1).astype(np.uint8)
         distances = cv2.distanceTransform(padded, cv2.DIST_L2, 5)[1:-1, 1:-1]
-        clicks.append((distances.max(), is_positive, *divmod(int(distances.argmax()), distances.shape[1])))
-    distance, is_positive, row, col = max(clicks)
-    return (row, col, is_positive) if distance else None
+        clicks.append((distances.max(), is_positive, distances))
+    distance, is_positive, distances = max(clicks)
+    if not distance:
+        return None
+    row, col = divmod(int(distances.argmax()), distances.shape[1])
+    if depth < 1:
+        ring = flood(distances >= depth * distance, (row, col)) & (distances <= depth * distance + 1)
+        row, col = np.random.default_rng([row, col]).choice(np.argwhere(ring)).tolist()
+    return row, col, is_positive
 
 
 def measure_iou(mask: np.ndarray, truth: np.ndarray) -> float:
@@ -97,7 +106,9 @@ def walk_pixels(image_rgb: np.ndarray, clicks: Sequence[Click]) -> np.ndarray:
     return random_walker(image_rgb, seeds, beta=1000, mode="cg_j", tol=0.01, channel_axis=-1) == 1
 
 
-def click_and_score(regions: Superpixels, truth: np.ndarray) -> tuple[list[Click], list[float], list[float]]:
+def click_and_score(
+    regions: Superpixels, truth: np.ndarray, depth: float = 1.0
+) -> tuple[list[Click], list[float], list[float]]:
     """Correct a mask 20 times; return the clicks, and the IoU and the processor seconds of each.
 
     The time of the first click includes the setup of the selector. A perfect mask gets its last click again.
@@ -108,7 +119,7 @@ def click_and_score(regions: Superpixels, truth: np.ndarray) -> tuple[list[Click
     clicks: list[Click] = []
     ious, times = [], []
     for _ in range(N_CLICKS):
-        clicks.append(find_click(truth, selector.mask) or clicks[-1])
+        clicks.append(find_click(truth, selector.mask, depth) or clicks[-1])
         row, col, is_positive = clicks[-1]
         start = time.process_time()
         mask = selector.add((row, col), is_positive=is_positive)
@@ -190,6 +201,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--size", type=int, nargs=2, metavar=("W", "H"), help="resize images to this size, in pixels"
     )
+    text = "click halfway between the center of an error and its boundary"
+    parser.add_argument("--off_center", action="store_true", help=text)
     parser.add_argument("--compare", action="store_true", help="also run the two baselines")
     return parser
 
@@ -216,7 +229,8 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[list[float]]]:
         if with_flow:
             frames = sorted(image_file.parent.glob("[0-9]*.jpg"))
             flow = estimate_frame_flow(frames, frames.index(image_file), args.weights, image.size[::-1])
-        clicks, ious, click_times = click_and_score(segmenter(image, args.nspix, flow=flow), truth)
+        regions = segmenter(image, args.nspix, flow=flow)
+        clicks, ious, click_times = click_and_score(regions, truth, 1 / 2 if args.off_center else 1)
         results["select"].append(ious)
         times.append(click_times)
         print(name, *(f"{iou:.2f}" for iou in ious), flush=True)

@@ -26,6 +26,7 @@ from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS
 from ssn_superpixels import Segmenter, VideoGraph
 
 N_CLICKS, N_SPIXELS, VOID_LABEL = 3, 200, 255
+LARGE_LOSS = 0.05  # of IoU, by one click
 EXAMPLES = ("%(prog)s videos",)
 
 
@@ -87,6 +88,8 @@ def main(argv: Sequence[str] | None = None) -> np.ndarray:
     for name, means in rows.items():
         propagated, empty = (" ".join(f"{iou:.3f}" for iou in ious) for ious in means)
         print(f"{name}: {propagated} from the propagated mask, {empty} from an empty mask")
+    gains = np.diff(np.concatenate([*samples.values()])[:, 0])
+    print(f"{np.sum(gains < -LARGE_LOSS)} of {gains.size} correcting clicks lose more than {LARGE_LOSS} IoU")
     return rows["mean"]
 
 

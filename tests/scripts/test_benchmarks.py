@@ -32,6 +32,14 @@ def test_benchmark_of_clicks(davis_root, capsys, monkeypatch):
     assert re.search(r"select: IoU [\d. ]+ after 1, 2, 3, 5, 8 clicks; NoC@85 \d", capsys.readouterr().out)
 
 
+def test_a_click_off_the_center_lies_halfway_to_the_boundary():
+    radius = np.hypot(*(np.indices((60, 90)) - 30))
+    for depth, expected in ((1, 0), (0.5, 10)):
+        row, col, is_positive = benchmark_clicks.find_click(radius < 20, radius < 0, depth)
+        assert is_positive
+        assert radius[row, col] == pytest.approx(expected, abs=1.5)
+
+
 def test_benchmark_of_corrections(tmp_path, capsys):
     for kind, arrays in zip(("images", "labels"), make_two_disks(3), strict=True):
         (tmp_path / kind / "disks").mkdir(parents=True)
