@@ -315,12 +315,12 @@ def read_table(page: str, heading: str) -> list[dict[str, str]]:
 
 
 def make_clicks() -> None:
-    """Make `clicks.jpg`: objects selected with one to three clicks, which are shown as dots."""
+    """Make `clicks.jpg`: objects selected with one or two clicks, which are shown as dots."""
     segmenter, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), []
     examples = (  # in the public domain or CC0
-        (astronaut, [(342, 135), (83, 232), (233, 248)]),
-        (coffee, [(320, 190), (210, 340), (110, 360)]),
-        (rocket, [(200, 320)]),
+        (astronaut, [(342, 135)]),
+        (coffee, [(320, 190)]),
+        (rocket, [(200, 320), (350, 322)]),
     )
     for read, points in examples:
         image_rgb = read()
