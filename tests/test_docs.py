@@ -88,7 +88,7 @@ def _in_a_copy_of_the_repo(tmp_path, monkeypatch):
 @pytest.mark.parametrize("page", sorted({page for page, _ in BLOCKS}))
 def test_commands_are_valid(page):
     data = "BSR DAVIS2016 DAVIS2017 cells/annotated cells/others optflow images raft/forward raft/backward"
-    for folder in f"{data} scenes/train/photos scenes/test/photos videos fish".split():
+    for folder in f"{data} scenes/train/photos scenes/test/photos videos fish DUTS-TR COCO_MVal".split():
         Path(folder).mkdir(parents=True)
     for block in (block for name, block in BLOCKS if name == page):
         for script, argv in scripts_in(block):
