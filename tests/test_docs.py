@@ -32,6 +32,7 @@ FOREIGN_OPTIONS = {
         "--size",
         "--help",
         "--clicks",
+        "--off_center",
     ),
     *(
         "--ablations",
