@@ -107,9 +107,9 @@ def walk_pixels(image_rgb: np.ndarray, clicks: Sequence[Click]) -> np.ndarray:
 
 
 def click_and_score(
-    regions: Superpixels, truth: np.ndarray, depth: float = 1.0
+    regions: Superpixels, truth: np.ndarray, depth: float = 1.0, *, n_clicks: int = N_CLICKS
 ) -> tuple[list[Click], list[float], list[float]]:
-    """Correct a mask 20 times; return the clicks, and the IoU and the processor seconds of each.
+    """Correct a mask `n_clicks` times; return the clicks, and the IoU and the processor seconds of each.
 
     The time of the first click includes the setup of the selector. A perfect mask gets its last click again.
     """
@@ -118,7 +118,7 @@ def click_and_score(
     setup = time.process_time() - start
     clicks: list[Click] = []
     ious, times = [], []
-    for _ in range(N_CLICKS):
+    for _ in range(n_clicks):
         clicks.append(find_click(truth, selector.mask, depth) or clicks[-1])
         row, col, is_positive = clicks[-1]
         start = time.process_time()

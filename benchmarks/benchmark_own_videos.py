@@ -19,7 +19,7 @@ import numpy as np
 import train_base_model
 import train_optflow_composite_model
 from benchmarks.benchmark_extra_channels import Sample, read_annotated_frames
-from benchmarks.convert_videos import READERS, VOID_LABEL, Video, read_videos, write_video
+from benchmarks.convert_videos import DEVELOPMENT_READERS, VOID_LABEL, Video, read_videos, write_video
 from demo import make_videos
 from lib.cli.types import existing_dir, positive_int
 from lib.evaluation.tables import mean
@@ -73,7 +73,7 @@ def shorten(dataset: str, videos: list[Video]) -> Iterator[Video]:
             if video.name not in _SBI_STARTS:
                 continue
             start, n_frames = _SBI_STARTS[video.name], _N_SBI_FRAMES
-        masks = {idx - start: file for idx, file in video.masks.items() if start <= idx < start + n_frames}
+        masks = {idx - start: files for idx, files in video.masks.items() if start <= idx < start + n_frames}
         yield video._replace(frames=video.frames[start : start + n_frames], masks=masks)
 
 
@@ -119,7 +119,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    for dataset in READERS:
+    for dataset in DEVELOPMENT_READERS:
         parser.add_argument(f"--{dataset}", type=existing_dir, metavar="DIR", help="include this download")
     parser.add_argument("--out_dir", type=Path, required=True, help="write the data and the runs here")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1], help="train with each of these seeds")
@@ -130,7 +130,7 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, list[float]]]:
     """Print a table, and return the scores by dataset and method, with one score per seed."""
     args = build_parser().parse_args(argv)
-    sources = {name: getattr(args, name) for name in READERS if getattr(args, name)}
+    sources = {name: getattr(args, name) for name in DEVELOPMENT_READERS if getattr(args, name)}
     options = [f"--train_iter={args.train_iter}"] if args.train_iter else []
     print("| dataset (training, test frames) | measure | `fast_flow` | control | fine-tuned |")
     print("| --- | --- | ---: | ---: | ---: |")

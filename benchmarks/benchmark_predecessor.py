@@ -40,6 +40,13 @@ class Trial(NamedTuple):
     n_requested: int
 
 
+def load_predecessor(weights: Path, pos_scale: float, flow_scale: float) -> Segmenter:
+    """Return the other model with the given scales, and without region merging."""
+    loaded = load_model(weights)
+    scales = loaded.scales._replace(pos_scale=pos_scale, extra_scale=flow_scale)
+    return Segmenter(loaded.model, scales, fine_factor=1)
+
+
 def compare(theirs: Segmenter, samples: Iterable[Sample], n_spixels: int) -> Iterator[Row]:
     """Yield the number of superpixels of each frame, with the object IoU and the time of both models."""
     ours = Segmenter.from_checkpoint("fast_flow")
@@ -56,15 +63,10 @@ def compare(theirs: Segmenter, samples: Iterable[Sample], n_spixels: int) -> Ite
 
 def tune(weights: Path, samples: Sequence[Sample], n_spixels: int) -> tuple[Segmenter, int]:
     """Return the other model with its best scales, and the request that gives about `n_spixels`."""
-    loaded = load_model(weights)
-
-    def build(pos_scale: float, flow_scale: float) -> Segmenter:
-        scales = loaded.scales._replace(pos_scale=pos_scale, extra_scale=flow_scale)
-        return Segmenter(loaded.model, scales, fine_factor=1)
 
     @cache
     def evaluate(pos_scale: float, flow_scale: float, n_requested: int) -> Trial:
-        rows = list(compare(build(pos_scale, flow_scale), samples, n_requested))
+        rows = list(compare(load_predecessor(weights, pos_scale, flow_scale), samples, n_requested))
         gap, n_measured = (mean(row[name] for row in rows) for name in ("gain", "superpixels"))
         print(f"scales {pos_scale} and {flow_scale}: {gap:.4f} behind at {n_measured:.0f} superpixels")
         return Trial(gap, n_measured, pos_scale, flow_scale, n_requested)
@@ -81,7 +83,7 @@ def tune(weights: Path, samples: Sequence[Sample], n_spixels: int) -> tuple[Segm
     best = min(match_count(pos_scale, best.flow_scale) for pos_scale in POS_SCALES)
     # Both scales compete in the clustering, so the best flow scale can change with the position scale.
     best = min(evaluate(best.pos_scale, flow_scale, best.n_requested) for flow_scale in FLOW_SCALES)
-    return build(best.pos_scale, best.flow_scale), best.n_requested
+    return load_predecessor(weights, best.pos_scale, best.flow_scale), best.n_requested
 
 
 def build_parser() -> argparse.ArgumentParser:

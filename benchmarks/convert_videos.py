@@ -12,12 +12,18 @@ sbi2015   Board/, CAVIAR1/ and so on        https://github.com/zhimingluo/Moving
 camvid    val/ and valannot/                CamVid/ of https://github.com/alexgkendall/SegNet-Tutorial
 davis     JPEGImages/ and Annotations/      DAVIS/ of https://davischallenge.org/davis2016/code.html
 davis2017 JPEGImages/ and Annotations/      DAVIS/ of https://davischallenge.org/davis2017/code.html
+segtrack  JPEGImages/ and GroundTruth/      SegTrackv2/ of https://web.engr.oregonstate.edu/~lif/SegTrack2/dataset.html
+visal     ViSal/ and GroundTruth/           https://github.com/shenjianbing/ViSalDataset
+
+The last two are test sets, so do not train or tune on them. Four videos of SegTrack v2 were used in
+development, and are skipped.
 """  # noqa: E501
 
 import argparse
 import re
 import shutil
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -32,6 +38,7 @@ VOID_LABEL = 255
 _XIPH_SIZE = 240, 160  # LIBSVX stores the frames at this width and height, and the labels at a larger size.
 _CAMVID_VOID = 11
 _SBI_SHADOW = 50  # Gray levels up to this one are background, and those between it and white are unknown.
+_SEGTRACK_DEVELOPMENT = "bmx", "girl", "hummingbird", "monkeydog"
 
 
 class Video(NamedTuple):
@@ -39,19 +46,20 @@ class Video(NamedTuple):
 
     name: str
     frames: list[Path]
-    masks: dict[int, Path]  # by the index of their frame
-    decode: Callable[[Image.Image], np.ndarray]  # converts a mask to labels (H, W)
+    masks: dict[int, list[Path]]  # by the index of their frame; one file, or one for each object
+    decode: Callable[..., np.ndarray]  # converts the opened masks of a frame to labels (H, W)
 
     def read_labels(self, idx: int) -> np.ndarray:
         """Return the ground truth of a frame, (H, W) uint8."""
-        with Image.open(self.masks[idx]) as mask:
-            return self.decode(mask).astype(np.uint8)
+        with ExitStack() as stack:
+            masks = [stack.enter_context(Image.open(file)) for file in self.masks[idx]]
+            return self.decode(*masks).astype(np.uint8)
 
     def shorten(self, n_frames: int | None) -> "Video":
         """Return the first frames with their masks; all of them for None."""
         frames = self.frames[:n_frames]
         return self._replace(
-            frames=frames, masks={idx: file for idx, file in self.masks.items() if idx < len(frames)}
+            frames=frames, masks={idx: files for idx, files in self.masks.items() if idx < len(frames)}
         )
 
 
@@ -112,11 +120,7 @@ def read_camvid(source: Path) -> list[Video]:
 
 def read_davis(source: Path) -> list[Video]:
     """Return the 20 validation videos of DAVIS 2016, which have binary masks."""
-
-    def decode(mask: Image.Image) -> np.ndarray:
-        return np.asarray(mask.convert("L")) > 127
-
-    return _read_davis_list(source, "ImageSets/480p/val.txt", decode)
+    return _read_davis_list(source, "ImageSets/480p/val.txt", _decode_gray_masks)
 
 
 def read_davis2017(source: Path) -> list[Video]:
@@ -129,7 +133,23 @@ def read_davis2017(source: Path) -> list[Video]:
     return _read_davis_list(source, "ImageSets/2017/val.txt", decode)
 
 
-READERS = {
+def read_segtrack(source: Path) -> list[Video]:
+    """Return our ten test videos of SegTrack v2 (Li et al., ICCV 2013), with one label per object."""
+    videos = []
+    for folder in source.glob("JPEGImages/*/"):
+        if folder.name not in _SEGTRACK_DEVELOPMENT:
+            masks = source / "GroundTruth" / folder.name
+            object_folders = sorted(masks.glob("[0-9]/")) or [masks]  # A single object has no subfolder.
+            videos.append(_pair_by_name(folder, object_folders))
+    return videos
+
+
+def read_visal(source: Path) -> list[Video]:
+    """Return the videos of Wang, Shen and Shao (IEEE TIP 2015), whose binary masks share one folder."""
+    return [_pair_by_name(folder, [source / "GroundTruth"]) for folder in source.glob("ViSal/*/")]
+
+
+DEVELOPMENT_READERS = {
     "sbi2015": read_sbi2015,
     "bms26": read_bms26,
     "xiph": read_xiph,
@@ -137,6 +157,7 @@ READERS = {
     "davis": read_davis,
     "davis2017": read_davis2017,
 }
+READERS = DEVELOPMENT_READERS | {"segtrack": read_segtrack, "visal": read_visal}
 
 
 def read_videos(dataset: str, source: Path) -> list[Video]:
@@ -163,6 +184,12 @@ def write_video(folder: Path, video: Video, annotated: Sequence[int], *, as_jpeg
         Image.fromarray(video.read_labels(idx)).save(masks / f"{idx:05}.png")
 
 
+def _decode_gray_masks(*masks: Image.Image) -> np.ndarray:
+    """Label each pixel with the number of its brightest mask, or with 0 if all are darker than 128."""
+    gray = np.stack([np.asarray(mask.convert("L")) for mask in masks])
+    return np.where(gray.max(axis=0) >= 128, gray.argmax(axis=0) + 1, 0)
+
+
 def _read_davis_list(source: Path, split: str, decode: Callable[[Image.Image], np.ndarray]) -> list[Video]:
     videos = []
     for name in sorted(read_split(str(source / split))):
@@ -182,14 +209,27 @@ def _pair(
     mask_shift: int = 0,
 ) -> Video:
     """Match frames and masks by their last numbers. `mask_shift` is added to that of a mask."""
-
-    def number_of(file: Path) -> int:
-        return int(re.findall(r"\d+", file.stem)[-1])
-
-    ordered = sorted(frames, key=number_of)
-    by_number = {number_of(file) + mask_shift: file for file in masks}
-    numbers = enumerate(map(number_of, ordered))
+    ordered = sorted(frames, key=_last_number)
+    by_number = {_last_number(file) + mask_shift: [file] for file in masks}
+    numbers = enumerate(map(_last_number, ordered))
     return Video(name, ordered, {idx: by_number[each] for idx, each in numbers if each in by_number}, decode)
+
+
+def _pair_by_name(folder: Path, object_folders: Sequence[Path]) -> Video:
+    """Match the frames of a folder with the gray masks of the same names, whatever their file extensions."""
+    numbered = "[!.]*[0-9].*"
+    frames = sorted(folder.glob(numbered), key=_last_number)
+    objects = [{file.stem: file for file in each.glob(numbered)} for each in object_folders]
+    masks = {
+        idx: [files[frame.stem] for files in objects]
+        for idx, frame in enumerate(frames)
+        if all(frame.stem in files for files in objects)
+    }
+    return Video(folder.name, frames, masks, _decode_gray_masks)
+
+
+def _last_number(file: Path) -> int:
+    return int(re.findall(r"\d+", file.stem)[-1])
 
 
 def main(argv: Sequence[str] | None = None) -> None:

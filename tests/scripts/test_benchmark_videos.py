@@ -156,7 +156,7 @@ def test_propagation_is_evaluated_without_the_given_and_the_last_frame(tmp_path)
     frames, masks = make_clip(5)
     files = (
         write_frames(tmp_path / "frames", frames),
-        dict(enumerate(write_frames(tmp_path / "masks", masks))),
+        {idx: [file] for idx, file in enumerate(write_frames(tmp_path / "masks", masks))},
     )
     video = convert_videos.Video("disk", *files, np.asarray)
     given = benchmark_propagation.choose_masks(video, 3)
