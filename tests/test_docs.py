@@ -37,6 +37,7 @@ FOREIGN_OPTIONS = {
     *(
         "--ablations",
         "--control",
+        "--predecessor",
         "--binary_masks",
         "--folder",
         "--images",
