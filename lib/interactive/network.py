@@ -15,6 +15,7 @@ from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.interactive.cues import N_CLICK_CUES, N_EDGE_CUES, N_PAIR_CUES, N_REGION_CUES, Cues, assign_bins
 from lib.networks.detector import ContourNetwork
 from lib.networks.on_regions import mlp
+from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
 
 _N_FINE, _N_COARSE = 32, 64  # hidden channels of a region, and of a superpixel
@@ -130,6 +131,7 @@ class ClickNetwork(nn.Module):
         return torch.stack(logits)
 
 
+@network_inference()
 def load_click_network(path: Path | str) -> ClickNetwork:
     """Load a result of train_clicks.py onto the CPU, without drawing random numbers.
 

@@ -21,6 +21,7 @@ from lib.postprocessing.connectivity import OUTSIDE
 from lib.postprocessing.merge_tree import merge_graph
 from lib.postprocessing.region_graph import BOUNDARY_OFFSET, RegionGraph
 from lib.runtime.defaults import SHIPPED_WEIGHTS
+from lib.runtime.device import network_inference
 
 LEVELS = (768, 384, 192, 96, 48, 24, 12, 6, 3)  # numbers of superpixels at which the hierarchy is cut
 # An embedding comes from a fusion network with or without flow, or from the features of extra channels.
@@ -125,8 +126,7 @@ def _find_strengths(graph: RegionGraph, colors: np.ndarray) -> np.ndarray:
     return strengths
 
 
-@torch.no_grad()
-@torch.autocast("cpu", enabled=False)
+@network_inference()
 def _detect_context(image_rgb: np.ndarray, centers: np.ndarray) -> np.ndarray:
     """Return the features of the detector at points (R, 2), which are given in pixels."""
     shape = np.array(image_rgb.shape[:2])

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import ArrayLike
 
 from lib.interactive.cues import Click, Cues
@@ -17,6 +16,7 @@ from lib.postprocessing.region_graph import RegionGraph
 from lib.preprocessing.image import Array, as_array
 from lib.preprocessing.points import check_points
 from lib.runtime.defaults import CLICK_WEIGHTS
+from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
 
 
@@ -115,8 +115,7 @@ class ObjectSelector:
             del self._clicks[-1], self._distances[-1], self._packed_masks[-1]
         return self.mask
 
-    @torch.no_grad()
-    @torch.autocast("cpu", enabled=False)
+    @network_inference()
     def _answer(self, click: Click) -> tuple[np.ndarray, np.ndarray]:
         """Return the mask after a further click, and the distances from that click to the regions."""
         network = self._network or _load_pretrained()

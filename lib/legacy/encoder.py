@@ -21,7 +21,7 @@ from lib.networks.layers import append_features
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.resampling import average_blocks, upsample_cells
-from lib.runtime.device import full_precision, to_device
+from lib.runtime.device import network_inference, to_device
 from lib.runtime.errors import InputError
 from model import ModelInputs
 
@@ -42,7 +42,7 @@ class GatedEncoder(Encoder):
     def _guide(self, picture: Picture, small: Picture, factor: int) -> Guidance:
         return Guidance(self.model.pipeline, small.shape, self.weight)  # It depends on the gates.
 
-    @torch.no_grad()
+    @network_inference()
     def __call__(
         self, group: Sequence[Described], plan: Plan, given: Tensor | None = None
     ) -> list[PixelMaps]:
@@ -102,7 +102,7 @@ class GatedEncoder(Encoder):
         """
         settings, network = self.model.pipeline, self.model.extra_contours
         inputs = as_batch(contour_network_input(described, image_rgb, rgb_contours))
-        with self.stopwatch.stage("contours", on_device=True), full_precision(self.device):
+        with self.stopwatch.stage("contours", on_device=True), network_inference(self.device):
             logits = network(to_device(inputs, self.device).to(next(network.parameters()).dtype))
         outputs = logits[0].sigmoid().movedim(0, -1).float().cpu().numpy()
         if not np.isfinite(outputs).all():

@@ -32,6 +32,9 @@ _MAPPED_BYTES = 2**32  # a tensor of this size lies in a temporary file
 # 174345, 180984 and 192212).
 _MIN_MPS_VERSION = "2.14"
 
+_CPU = torch.device("cpu")
+_PROCESS = os.getpid()  # the process that loaded PyTorch and owns its threads
+
 _lock = threading.Lock()  # of all settings and watches
 _n_blocks = 0  # open blocks of `full_precision`, in all threads
 _callers = ExitStack()  # restores the settings of the caller, in reverse order
@@ -110,6 +113,18 @@ def full_precision(device: torch.device) -> Iterator[None]:
                 _callers.close()
 
 
+@contextmanager
+def network_inference(device: torch.device = _CPU) -> Iterator[None]:
+    """Run networks in `full_precision` and without gradients, also in a forked process.
+
+    A forked process keeps one thread from then on, because PyTorch would wait forever for the old threads.
+    """
+    if os.getpid() != _PROCESS:
+        torch.set_num_threads(1)
+    with torch.no_grad(), full_precision(device):
+        yield
+
+
 def _override_precision() -> None:
     """Switch to full float32 precision until `_callers` is closed."""
 
@@ -164,7 +179,9 @@ def resolve_device(name: str) -> torch.device:
             problem = f'PyTorch {torch.__version__} cannot compute on the GPU ("{reason}")'
             if not is_automatic:
                 raise InputError(f"{name}: {problem}; use cpu", parameter="device") from error
-            logger.warning("%s, so the CPU is used", problem)
+            # The optimizers of PyTorch query a visible GPU even if all weights are on the CPU.
+            advice = "if the error returns, hide the GPU with CUDA_VISIBLE_DEVICES=-1"
+            logger.warning("%s, so the CPU is used; %s", problem, advice)
             return torch.device("cpu")
     check_device(device)
     return torch.device(device.type, idx)

@@ -130,7 +130,6 @@ def sample_regions(regions: Regions, probabilities: Tensor, factor: float = 1.0)
     return Reference._make([*(each.index_select(0, kept) for each in fields), sampled])
 
 
-@torch.autocast("cpu", enabled=False)
 def _sum_moments(regions: Regions, probabilities: Tensor) -> Tensor:
     """Sum 1, y, x, the squared position and the margin over the pixels that each label has won, (5, C)."""
     y, x = regions.centers.T

@@ -16,6 +16,7 @@ from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.networks.detector import ContourNetwork
 from lib.networks.on_regions import mlp
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
+from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
 from lib.video.memory import Reference, References, Sightings, sample_regions
 from lib.video.region_tensors import Links, Regions
@@ -156,6 +157,7 @@ class Propagator(nn.Module):
         return (prior + 2 * self.output(hidden)[..., 0]).softmax(dim=0)
 
 
+@network_inference()
 def load_propagator(path: Path | str | None = None) -> Propagator:
     """Load a result of train_propagation.py onto the CPU, or else the pretrained network.
 

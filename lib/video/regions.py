@@ -10,7 +10,6 @@ from itertools import pairwise
 from typing import Self
 
 import numpy as np
-import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
@@ -25,6 +24,7 @@ from lib.postprocessing.upsampling import upsample_labels
 from lib.preprocessing.image import Picture
 from lib.preprocessing.raw_image import Contrast
 from lib.preprocessing.resampling import average_blocks
+from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
 from lib.video.tracks import count_overlaps
 
@@ -67,7 +67,7 @@ class FrameRegions:
             features=None,
         )
         centers = average_maps(graph, np.indices(graph.leaves.shape))
-        with torch.no_grad(), torch.autocast("cpu", enabled=False):
+        with network_inference():
             context = project(sample_context(maps.context, centers)).half().numpy()
         return cls(
             graph,

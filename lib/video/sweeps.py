@@ -12,6 +12,7 @@ import torch
 from scipy.ndimage import uniform_filter
 from scipy.sparse import csr_array
 
+from lib.runtime.device import network_inference
 from lib.runtime.signals import stop_flag
 from lib.video.keyframes import Keyframes
 from lib.video.memory import Memory
@@ -58,6 +59,7 @@ class Sweeper:
         self._network, self._frames, self._n_embedding = network, frames, count_embedding(frames)
         self._is_background, self._recalls_hidden = torch.from_numpy(is_background), recalls_hidden
 
+    @network_inference()
     def start(self, idx: int, keyframes: Keyframes, arrived: Estimate | None = None) -> Estimate:
         """Return the labels of a keyframe. Those that `arrived`, or else a prediction, fill its gaps."""
         given = keyframes.given[idx]
@@ -99,7 +101,8 @@ class Sweeper:
                 shape = len(frame), len(keyframe)
                 overlaps = count_overlaps(frame.graph.leaves, keyframe.graph.leaves, shape)
                 probabilities[is_still] = average_features(overlaps, at_key)[is_still]
-            memory.add(regions, to_tensor(probabilities))
+            with network_inference():
+                memory.add(regions, to_tensor(probabilities))
             estimate, previous = Estimate(key.key_idx, csr_array(probabilities), is_still), regions
             yield estimate
 
@@ -110,8 +113,7 @@ class Sweeper:
         is_hidden = (seen < table.max(axis=0) / 2) & ~self._is_background.numpy()
         return [list(given)[row] for row in np.unique(table.argmax(axis=0)[is_hidden])]
 
-    @torch.no_grad()
-    @torch.autocast("cpu", enabled=False)
+    @network_inference()
     def _step(
         self, regions: Regions, previous: Regions, links: Links, probabilities: np.ndarray, memory: Memory
     ) -> np.ndarray:
@@ -119,7 +121,7 @@ class Sweeper:
             -1
         ].numpy()
 
-    @torch.autocast("cpu", enabled=False)
+    @network_inference()
     def _remember(self, idx: int, labels: np.ndarray, last: int, keyframes: Keyframes) -> Memory:
         """Return the memory of a sweep from a keyframe to `last`, with the keyframes nearest to `last`."""
         given = keyframes.recall(min(idx, last), max(idx, last))

@@ -141,6 +141,7 @@ def test_a_gpu_that_cannot_compute_is_not_used(function, reason, monkeypatch, ca
     monkeypatch.setattr(function, fail)
     assert resolve_device("auto") == torch.device("cpu")
     assert f'("{reason}"), so the CPU is used' in caplog.text
+    assert "CUDA_VISIBLE_DEVICES" in caplog.text
     with pytest.raises(InputError, match=f"{reason}.*; use cpu"):
         resolve_device("cuda")
 
