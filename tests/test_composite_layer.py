@@ -122,6 +122,8 @@ def test_an_image_without_information_in_its_channels_gets_the_rgb_result(name, 
     loaded, mixed = build(name), (FLOW if argument == "flow" else DEPTH).clone()
     mixed[1] = 0
     layer = SuperpixelLayer(loaded).train()
+    if name == "adapted_flow":  # Until it is trained, its network equals that of the adapted base.
+        torch.nn.init.normal_(layer.model.fusion.from_pixels.weight)
     rgb = SuperpixelLayer(loaded._replace(model=loaded.model.colour_alone()))(IMAGES, 12).labels
     labels = layer(IMAGES, 12, **{argument: mixed}).labels
     assert labels[1].equal(rgb[1])
@@ -178,3 +180,33 @@ def test_the_flow_layer_compiles():
 def test_an_error_names_the_missing_or_misshapen_argument(name, inputs, message):
     with pytest.raises(InputError, match=message):
         SuperpixelLayer(build(name))(IMAGES, 12, **inputs)
+
+
+@pytest.mark.parametrize("name", ["fast_flow", "adapted", "depth"])
+def test_training_mode_keeps_the_statistics_of_a_fusion_network(name):
+    layer = SuperpixelLayer(build(name))
+    before = copy.deepcopy(layer.state_dict())
+    torch.nn.Sequential(layer).train()
+    compute_loss(layer, **INPUTS[name]).backward()
+    torch.testing.assert_close(layer.state_dict(), before, rtol=0, atol=0)
+    assert gradients_of(layer).any()
+
+
+@pytest.mark.parametrize("n_images", [1, 2])
+def test_the_pairs_of_a_data_loader_are_accepted(n_images):
+    samples = [(IMAGES[idx], (FLOW[idx], -FLOW[idx] / 2)) for idx in range(n_images)]
+    images, pair = torch.utils.data.default_collate(samples)
+    layer = SuperpixelLayer(build("fast_flow"))
+    found, expected = (layer(images, 12, flow=each).pixel_features for each in (list(pair), tuple(pair)))
+    assert found.equal(expected)
+
+
+@pytest.mark.parametrize("flow", [12 * [FLOW], [FLOW], (3 * [FLOW], 3 * [-FLOW])])
+def test_the_list_of_raft_gets_advice(flow):
+    with pytest.raises(InputError, match="pass the last entry"):
+        SuperpixelLayer(build("fast_flow"))(IMAGES, 12, flow=flow)
+
+
+def test_the_error_for_normalized_neighbors_names_only_arguments_of_the_layer():
+    with pytest.raises(InputError, match=r"^`neighbors` must have floats in [^`]*$"):
+        SuperpixelLayer(build("fast_flow"))(IMAGES / 255, 12, neighbors=(None, FOLLOWING / 127.5 - 1))
