@@ -5,11 +5,14 @@ import math
 import multiprocessing
 import os
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
+from PIL import Image
 from torch.utils.data import DataLoader
 
 from lib.datasets.base import SegmentedImage, check_image
+from lib.runtime.errors import MORE_SHARED_MEMORY
 from lib.runtime.notices import log_once
 from lib.runtime.ranks import n_ranks, rank
 from lib.runtime.signals import outlive_signals, signals_held_back
@@ -29,9 +32,16 @@ def evaluation_loader(dataset: Any, *, n_workers: int, first_idx: int = 0) -> It
 def start_loader(dataset: Any, n_workers: int, **options: Any) -> Iterator[Any]:
     """Start a `DataLoader` with the given `options`, and return the iterator over its batches."""
     n_workers = usable_workers(n_workers)
-    loader = DataLoader(dataset, num_workers=n_workers, worker_init_fn=outlive_signals, **options)
+    start_worker = partial(_start_worker, Image.MAX_IMAGE_PIXELS)
+    loader = DataLoader(dataset, num_workers=n_workers, worker_init_fn=start_worker, **options)
     with signals_held_back():
         return iter(loader)
+
+
+def count_dataset_copies(n_workers: int) -> int:
+    """Return how many copies of a dataset are in memory. Only forked workers share that of this process."""
+    method = multiprocessing.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
+    return 1 if method == "fork" else 1 + usable_workers(n_workers)
 
 
 def usable_workers(n_workers: int) -> int:
@@ -43,9 +53,15 @@ def usable_workers(n_workers: int) -> int:
         if n_workers:
             multiprocessing.Lock()  # It needs shared memory, as the queues of the workers do.
     except OSError:
-        text = "there is no free shared memory, so `n_workers` is ignored; raise --shm-size in Docker"
+        text = f"there is no free shared memory, so `n_workers` is ignored; {MORE_SHARED_MEMORY}"
         log_once(logger, "shared memory", text)
         return 0
     n_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     n_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     return min(n_workers, math.ceil((n_cores or 1) / n_local_ranks))
+
+
+def _start_worker(max_image_pixels: int | None, worker_idx: int) -> None:
+    """Prepare a worker. Unless it is forked, it would have Pillow's default limit on the size of images."""
+    Image.MAX_IMAGE_PIXELS = max_image_pixels
+    outlive_signals(worker_idx)

@@ -4,6 +4,7 @@ import difflib
 import glob
 import importlib
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
@@ -82,12 +83,21 @@ def is_out_of_memory(error: BaseException) -> bool:
     return is_told or isinstance(error, MemoryError)
 
 
-LOST_WORKER = "a worker process crashed or was killed; lower `n_workers`, or raise --shm-size in Docker"
+MORE_SHARED_MEMORY = "enlarge the paging file" if sys.platform == "win32" else "raise --shm-size in Docker"
+LOST_WORKER = f"a worker process crashed or was killed; lower `n_workers`, or {MORE_SHARED_MEMORY}"
+
+# In errors of PyTorch on any system, on POSIX, and on Windows.
+_LOST_WORKER = (
+    "DataLoader worker (pid",
+    "allocate shared memory",
+    "Couldn't open shared",
+    "view of shared file",
+)
 
 
 def is_lost_worker(error: BaseException) -> bool:
     """Return True if a worker of a `DataLoader` was killed, or ran out of shared memory."""
-    return "DataLoader worker (pid" in str(error) or "allocate shared memory" in str(error)
+    return any(part in str(error) for part in _LOST_WORKER)
 
 
 def size_text(shape: tuple[int, ...]) -> str:

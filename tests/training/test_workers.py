@@ -9,13 +9,16 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from PIL import Image
 
 import lib
 import train_base_model
+from lib.datasets.loaders import start_loader
 from lib.datasets.synthetic import SyntheticDataset
-from lib.runtime.errors import RunError
+from lib.runtime.errors import RunError, is_lost_worker
 from lib.training import Recipe, RunSettings
 from lib.training.crops import TrainingCrops, training_batches
+from programs import CONTEXT
 from scenes import make_scenes, write_scenes
 
 RECIPE = Recipe(n_annotations=1, crop_size=32, batch_size=2, n_steps=4)
@@ -83,3 +86,30 @@ def test_training_starts_without_any_shared_memory(monkeypatch, caplog):
     monkeypatch.setattr("multiprocessing.synchronize.Lock", Mock(side_effect=OSError(28, "No space left")))
     assert len(list(load(TrainingCrops, n_workers=2, optional_workers=True))) == RECIPE.n_steps
     assert "--shm-size" in caplog.text
+
+
+@pytest.mark.parametrize(("method", "is_cached"), [("fork", True), ("spawn", False), ("forkserver", False)])
+def test_all_copies_of_the_cache_share_its_limit(method, is_cached, gpu, tmp_path, monkeypatch):
+    scenes = make_scenes("rgb", 3)
+    write_scenes(tmp_path, scenes)
+    n_bytes = sum(7 * scene.annotations[0].size for scene in scenes)
+    monkeypatch.setattr("lib.training.crops.MAX_CACHED_BYTES", 1.5 * n_bytes)
+    monkeypatch.setattr("lib.training.crops._load_batches", lambda *_, **__: iter(()))
+    monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: method)
+    kind = Mock(side_effect=partial(TrainingCrops, recipe=RECIPE))
+    dataset = lib.FolderDataset(tmp_path / "images")
+    list(training_batches(dataset, {"task": (kind, 2)}, RECIPE, RunSettings(n_workers=1), gpu))
+    assert isinstance(kind.call_args.args[0], list) == is_cached
+
+
+@pytest.mark.integration
+def test_a_worker_that_is_not_forked_accepts_the_same_image_sizes(tmp_path, monkeypatch):
+    Image.new("L", (40, 30)).save(tmp_path / "image.png")
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 100)  # A low limit needs no large image to show.
+    options = {"batch_size": None, "collate_fn": Image.open, "multiprocessing_context": CONTEXT}
+    with pytest.raises(Image.DecompressionBombError):
+        next(start_loader([tmp_path / "image.png"], 1, **options))
+
+
+def test_the_error_of_windows_for_shared_memory_is_recognized():
+    assert is_lost_worker(RuntimeError("Couldn't open shared file mapping: <torch_1_2>, error code: <1455>"))
