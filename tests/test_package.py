@@ -54,6 +54,8 @@ for module in pkgutil.walk_packages(ssn_superpixels.__path__, "ssn_superpixels."
     __import__(module.name)
 unwanted = [name for name in ("lib", "model") if name in sys.modules]
 unwanted += [name for name in ("av", "h5py", "matplotlib", "rasterio", "tensorboard") if name in loaded]
+# Only Python's own loader uses the bytecode that pip compiles.
+unwanted += [name for name, each in sys.modules.items() if "Prefixing" in repr(getattr(each, "__spec__", ""))]
 print(json.dumps([labels.tolist(), kinds, unwanted]))
 """
     labels, kinds, unwanted = json.loads(run_in_new_interpreter(["-c", program], tmp_path, site)[-1])

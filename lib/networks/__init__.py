@@ -2,17 +2,19 @@
 
 from pathlib import Path
 
-from lib.runtime.importing import import_from_clone
+from lib.runtime.importing import allow_short_imports
+
+_FOLDER = Path(__file__).resolve().parent
+
+discovered_modules: set[str] = set()  # The registry has imported these, because no other module had.
 
 
 def find_added_files() -> list[Path]:
-    """Return the files that a user has added to this folder."""
-    folder = Path(__file__).resolve().parent
-    names = "__init__", "detector", "feature_extractor", "fusion", "layers", "registry", "unet"
-    built_in = [folder / f"{name}.py" for name in names]
-    return [file for file in folder.rglob("*.py") if file not in built_in]
+    """Return the files of the `discovered_modules`, among which are all networks that a user has added."""
+    files = _FOLDER.rglob("*.py")
+    return [
+        file for file in files if file.relative_to(_FOLDER).with_suffix("").parts[0] in discovered_modules
+    ]
 
 
-# Such files import the short names even in an installed package. Unpickling one runs this file first.
-if find_added_files():
-    import_from_clone()
+allow_short_imports(_FOLDER)  # Unpickling the network of a user runs this file first.

@@ -16,10 +16,11 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from lib.networks import discovered_modules
 from lib.networks.layers import without_position
 from lib.preprocessing.network_input import Window
 from lib.runtime.errors import InputError
-from lib.runtime.importing import import_from_clone
+from lib.runtime.importing import allow_short_imports
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
@@ -63,9 +64,11 @@ def build_fusion_network(model: nn.Module, n_descriptors: int) -> nn.Module:
 
 def _look_up(registry: dict[str, Any], name: str, parameter: str) -> Callable[..., nn.Module]:
     advice, cause = "a new one needs a file in lib/networks", None
-    for module in pkgutil.iter_modules([str(Path(__file__).parent)]):
+    folder = Path(__file__).parent
+    for module in pkgutil.iter_modules([str(folder)]):
         if f"{__package__}.{module.name}" not in sys.modules:
-            import_from_clone()  # The file may have been added since this package was imported.
+            discovered_modules.add(module.name)
+            allow_short_imports(folder)  # The file may have been added since this package was imported.
             try:
                 importlib.import_module(f"{__package__}.{module.name}")
             except (Exception, SystemExit) as error:  # The file of a user must not stop other models.

@@ -12,6 +12,7 @@ import ast
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -89,6 +90,19 @@ def import_from_clone() -> None:
     """Apply `prefix_imports` to all modules of the package that are imported from now on."""
     if not any(isinstance(finder, _PrefixingFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _PrefixingFinder())
+
+
+def allow_short_imports(folder: Path) -> None:
+    """Call `import_from_clone` if a file below a folder imports a short name.
+
+    In a wheel, only the files that a user has added do so. Without them, Python uses the installed bytecode.
+    """
+    for file in folder.rglob("*.py"):
+        with suppress(OSError, SyntaxError, ValueError):  # Importing such a file reports the error.
+            source = decode_source(file.read_bytes())
+            if prefix_imports(source) != source:
+                import_from_clone()
+                return
 
 
 def alias_short_names() -> None:

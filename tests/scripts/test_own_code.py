@@ -71,7 +71,7 @@ def test_a_faulty_network_file_shows_its_traceback(source, bsds_root, tmp_path, 
     file.write_text(source)
     monkeypatch.setattr(registry, "__file__", str(tmp_path / "registry.py"))
     monkeypatch.setattr(lib.networks, "__path__", [str(tmp_path)])
-    monkeypatch.setattr("lib.cli.entry_point.find_added_files", lambda: [file])
+    monkeypatch.setattr(lib.networks, "_FOLDER", tmp_path)
     with pytest.raises(SystemExit):
         cli.run(lambda: train_base_model.main([f"--bsds_root={bsds_root}", "--architecture=mine"]))
     assert f'File "{file}", line 1' in capsys.readouterr().err
