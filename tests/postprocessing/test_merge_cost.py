@@ -1,5 +1,6 @@
 """The default cost of a merge follows the formula in docs/method.md, and users can replace it."""
 
+import pickle
 import warnings
 
 import numpy as np
@@ -9,7 +10,7 @@ from skimage.data import coffee
 
 from lib.evaluation.methods import NetworkMethod
 from lib.postprocessing.merge_cost import merge_cost
-from lib.postprocessing.region_graph import Columns, build_region_graph
+from lib.postprocessing.region_graph import Boundaries, Columns, build_region_graph
 from ssn_superpixels import InputError, Segmenter
 
 IMAGE = coffee()[::8, ::8]
@@ -93,3 +94,11 @@ def test_changed_settings_without_an_effect_give_a_warning():
             segmenter.model.pipeline = segmenter.model.pipeline._replace(**changes)
             segmenter(IMAGE, 20)
         assert [str(each.message).split("`")[1] for each in caught] == [f"pipeline.{key}" for key in unused]
+
+
+def test_the_boundaries_that_version_1_18_pickled_load():
+    class Earlier:
+        def __reduce__(self):
+            return Boundaries, (np.ones(2), np.zeros(2), np.full(2, 7))
+
+    np.testing.assert_array_equal(pickle.loads(pickle.dumps(Earlier())), [[1, 1], [0, 0]])
