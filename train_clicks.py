@@ -60,6 +60,7 @@ def main(argv: Sequence[str] | None = None) -> Path:
     kept = [idx for idx, file in enumerate(stills.image_files) if file.stem not in IN_GRABCUT]
     instances = lib.FolderDataset(args.coco_root, label_places=["gt"], parameter="coco_root")
     salient = lib.FolderDataset(args.duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
+    lib.check_mask_sizes(salient, instances, stills)
     splits = [*map(lib.split_by_content, (salient, instances, stills.subset(kept))), videos]
     train_data, val_data = map(lib.ClickData._make, zip(*splits, strict=True))
 

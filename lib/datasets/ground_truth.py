@@ -12,9 +12,12 @@ from scipy.ndimage import gaussian_gradient_magnitude, maximum_filter, minimum_f
 from skimage.measure import label
 from skimage.segmentation import clear_border, find_boundaries
 
-from lib.datasets.base import FileDataset, SegmentedImage
+from lib.datasets.base import FileDataset, SegmentedImage, check_image
+from lib.files.images import is_image, read_image_shape
 from lib.preprocessing.resampling import fill_holes
 from lib.runtime.defaults import VOID
+from lib.runtime.errors import InputError
+from lib.runtime.signals import stop_flag
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +45,26 @@ class _Survey(NamedTuple):
     name: str
     spixel_area: float  # the largest mean area of superpixels that resolves its objects; inf without any
     unlabeled: int | None  # the label of all pixels between the strokes, if it consists of scribbles
+
+
+def check_mask_sizes(*datasets: FileDataset) -> None:
+    """Raise an InputError that names all masks whose size does not fit their image.
+
+    The reader accepts some other sizes, so it decides about each pair whose headers do not agree.
+    """
+    misfits = []
+    for dataset in datasets:
+        for image, masks in zip(dataset.image_files, dataset.label_files, strict=True):
+            stop_flag.raise_if_set()
+            shape = read_image_shape(image)
+            if doubtful := [mask for mask in masks if not is_image(mask) or read_image_shape(mask) != shape]:
+                try:
+                    check_image(dataset.read(image, masks))
+                except InputError:
+                    misfits += doubtful
+    if misfits:
+        files = ", ".join(map(str, misfits))
+        raise InputError(f"these masks do not fit their images, so correct or delete them: {files}")
 
 
 def has_objects(dataset: FileDataset) -> bool:

@@ -20,7 +20,7 @@ from lib.training.run_folder import read_log
 from lib.training.scenes import propagation_clips
 from lib.training.scenes.click_scenes import SceneGenerator
 from scenes import make_scene, make_scenes
-from ssn_superpixels import Segmenter
+from ssn_superpixels import InputError, Segmenter
 
 
 @pytest.fixture
@@ -109,3 +109,15 @@ def test_a_signal_stops_the_generation_of_scenes(splits):
         signal.raise_signal(signal.SIGTERM)
         with pytest.raises(Stop):
             lib.build_click_examples(splits[0], 20, "training")
+
+
+def test_all_masks_of_a_wrong_size_are_named_before_the_first_scene(argv, tmp_path, monkeypatch):
+    wrong = [
+        tmp_path / name for name in ("duts/DUTS-TR-Mask/1.png", "duts/DUTS-TR-Mask/4.png", "coco/gt/2.png")
+    ]
+    for file in wrong:
+        Image.fromarray(np.asarray(Image.open(file))[:, :-20]).save(file)
+    monkeypatch.setattr(lib, "build_click_examples", Mock(side_effect=AssertionError))
+    with pytest.raises(InputError) as error:
+        train_clicks.main(argv)
+    assert str(error.value).endswith(", ".join(map(str, wrong)))
