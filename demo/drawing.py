@@ -17,6 +17,7 @@ _CLICK_COLORS = {CUT_OUT: "#00c853", NOT_THIS: "#d50000", FOCUS: "#2962ff"}
 _OPACITY = 0.45  # The image stays visible under the color of an object.
 _BOUNDARY_OPACITY = 0.65  # The superpixels are fainter than the outlines of the objects.
 _TAG_ALPHA = 190  # of 255; a part that the object still lacks stays visible under its name.
+_LARGE_OBJECT = 0.1  # fraction of the visualization from which an object carries its name
 # These sizes are in pixels of the visualization, which a phone shows at a third of its width.
 _OUTLINE_WIDTH, _CLICK_RADIUS, _FONT_SIZE, _PADDING = 3, 10, 28, 6
 
@@ -70,16 +71,25 @@ def _resize_labels(labels: np.ndarray, view: View) -> np.ndarray:
 def _draw_name(
     shown: Image.Image, name: str, labels: np.ndarray, number: int, color: tuple[int, ...]
 ) -> None:
-    """Draw a name on the background, near the top of an object's largest component, if there is room."""
-    font, draw = find_font(name, _FONT_SIZE), ImageDraw.Draw(shown, "RGBA")
-    width, height = round(draw.textlength(name, font)) + 2 * _PADDING, _FONT_SIZE + 2 * _PADDING
-    window = height + 2 * _PADDING, width + 2 * _PADDING
-    rows, cols = np.nonzero(minimum_filter(labels == BACKGROUND, window, mode="constant"))  # possible centers
+    """Draw a name near the top of an object's largest component, if there is room.
+
+    A name would hide a small object, so it lies on the background. Next to a large object, such as the sky,
+    it would seem to name something else, so it lies on the object.
+    """
     mask = labels == number
-    if not mask.any() or rows.size == 0:
+    if not mask.any():
         return
     components, _ = label(mask)
     mask = components == np.bincount(components[mask]).argmax()
+    font, draw = find_font(name, _FONT_SIZE), ImageDraw.Draw(shown, "RGBA")
+    width, height = round(draw.textlength(name, font)) + 2 * _PADDING, _FONT_SIZE + 2 * _PADDING
+    window = height + 2 * _PADDING, width + 2 * _PADDING
+    is_free = minimum_filter(mask & (mask.mean() > _LARGE_OBJECT), window, mode="constant")
+    if not is_free.any():
+        is_free = minimum_filter(labels == BACKGROUND, window, mode="constant")
+    rows, cols = np.nonzero(is_free)  # possible centers
+    if rows.size == 0:
+        return
     top = mask.any(axis=1).argmax()
     center = np.median(np.flatnonzero(mask[top]))
     nearest = np.argmin((rows - top) ** 2 + (cols - center) ** 2)

@@ -181,7 +181,7 @@ def run_evaluation(
                 compared, shown, titles, with_images=True
             )
         lines += _summary_lines(each.name, means, iou) + difference_lines
-    report_results(record, tables, lines, with_protocol=with_protocol)
+    report_results(record, tables, _explain_keys(lines, titles, iou) + lines, with_protocol=with_protocol)
     if out_dir and is_first_rank():
         write_tables(out_dir, record, rows, summaries, weight_files(methods), comparisons)
         # The figures show only the runs that cover all images, which are those with a requested number.
@@ -249,6 +249,15 @@ def _difference_line(difference: Row, iou: str) -> str:
             values.append(f"{symbol} {difference[name]:+.4f}" + ("" if error is None else f" ± {error:.4f}"))
     size = f"({difference['images']} images, {difference['pairs']} pairs)"
     return " ".join([f"{difference['dataset']}, {difference['method']}:", *values, size])
+
+
+def _explain_keys(lines: Sequence[str], titles: Mapping[str, str], iou: str) -> list[str]:
+    """Return a line that relates the fixed keys of the summary lines to the tables, if they differ."""
+    renamed = [key for key in titles if titles[key] != key and any(f", {key}:" in line for line in lines)]
+    meanings = [f"{key} is {titles[key]}" for key in renamed]
+    if lines and iou == "mean_iou_foreground":
+        meanings.append(f"mIoU is the object IoU ({ALL_METRICS[iou].symbol})")
+    return [f"In the summary below, {', and '.join(meanings)}."] if meanings else []
 
 
 def _summary_lines(dataset: str, means: Sequence[Row], iou: str) -> list[str]:

@@ -85,6 +85,6 @@ def train_on_streams(
             history.clear()
             with name_failed_write(log := out.with_suffix(".jsonl")), log.open("a") as file:
                 file.write(json.dumps({"step": step, **means, "score": score}) + "\n")
-            losses = ", ".join(f"{name} {value:.3f}" for name, value in means.items())
-            text = "step %d of %d: %s, validation J %.3f, %.0f s"
-            logger.info(text, step, n_steps, losses, score, time.perf_counter() - start)
+            losses = ", ".join(f"{name} loss {means[name]:.3f}" for name in term_weights)
+            text = "step %d of %d: loss %.3f (%s), validation J %.3f, %.0f s"
+            logger.info(text, step, n_steps, means["loss"], losses, score, time.perf_counter() - start)
