@@ -22,10 +22,10 @@ class Clip(NamedTuple):
     n_static: int = 0  # The labels up to this one are segments of a still image, and not objects.
 
 
-def film(source: Clip, size: np.ndarray, rng: np.random.Generator) -> Clip:
-    """Crop a clip to a `size` (width, height), with a camera that may pan or zoom."""
+def film(source: Clip, size: np.ndarray, rng: np.random.Generator, *, pace: float = 1.0) -> Clip:
+    """Crop a clip to a `size` (width, height), with a camera that may pan, or zoom at a `pace`."""
     source_size, n_frames = np.array(source.labels[0].shape[::-1]), len(source.frames)
-    zoom = rng.choice([0, rng.uniform(0.02, 0.09)], p=[0.7, 0.3])
+    zoom = pace * rng.choice([0, rng.uniform(0.02, 0.09)], p=[0.7, 0.3])
     scales = max(size / source_size) * rng.uniform(1, 1.3) * np.exp(zoom * np.arange(n_frames))
     # The pretrained flow model knows its training videos too well, unless they are upside down.
     angle = np.pi * (not source.n_static and rng.random() < 0.3)
@@ -43,16 +43,24 @@ def film(source: Clip, size: np.ndarray, rng: np.random.Generator) -> Clip:
 
 
 def paste(
-    clip: Clip, sprite: Clip, path: np.ndarray, side: float, label: int, rng: np.random.Generator
+    clip: Clip,
+    sprite: Clip,
+    path: np.ndarray,
+    side: float,
+    label: int,
+    rng: np.random.Generator,
+    *,
+    pace: float = 1.0,
 ) -> None:
-    """Draw a sprite with about `side` squared pixels along a path, in changing poses and colors."""
+    """Draw a sprite with about `side` squared pixels along a path. Its pose and colors change at a `pace`."""
     size, n_frames = np.array(clip.labels[0].shape[::-1]), len(clip.frames)
     scale = min(1.5, side / measure_side(sprite))
     shrink, flip, softness = min(scale, 1), rng.choice([-1, 1]), rng.uniform(0.5, 1.5)
-    growth = walk(rng, rng.choice([0.02, 0.07]), n_frames, 1)
-    zooms = np.exp(growth + walk(rng, 0.025, n_frames, 2)) * [flip, 1]
-    angles = rng.normal(0, rng.choice([0.2, 2])) + walk(rng, rng.choice([0.02, 0.06]), n_frames, 1)[:, 0]
-    gains = np.exp(rng.normal(0, 0.06, 3) + walk(rng, rng.choice([0, 0.03]), n_frames, 3))
+    growth = walk(rng, pace * rng.choice([0.02, 0.07]), n_frames, 1)
+    zooms = np.exp(growth + walk(rng, pace * 0.025, n_frames, 2)) * [flip, 1]
+    angle = rng.normal(0, rng.choice([0.2, 2]))
+    angles = angle + walk(rng, pace * rng.choice([0.02, 0.06]), n_frames, 1)[:, 0]
+    gains = np.exp(rng.normal(0, 0.06, 3) + walk(rng, pace * rng.choice([0, 0.03]), n_frames, 3))
     centers, order = find_centers(sprite.labels), np.arange(n_frames)[:: rng.choice([-1, 1])]
     for idx, source_idx in enumerate(order):
         # An affine warp does not average, so a sprite is downsampled first.

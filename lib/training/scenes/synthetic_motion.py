@@ -31,7 +31,10 @@ from lib.training.scenes.clips import (
 
 MIN_SIDE = 32  # pixels; smaller images leave no room for motion
 _MIN_AREA, _MAX_AREA = 0.003, 0.45  # of a moving segment, as a fraction of the image
-_MIN_SPEED, _MAX_SPEED = 0.8, 16.0  # typical speed of a scene, in pixels per frame
+# Speeds are ranges in pixels per frame. The objects of a fast scene share a typical speed, and each object of
+# a slow scene has its own.
+_FAST_SPEEDS, _SLOW_SPEEDS = (0.8, 16.0), (0.1, 4.0)
+_FIXED_CAMERA = 0.5  # probability in slow motion
 _TIMES = -1, 0, 1
 _COMPRESSED, _QUALITIES = 0.7, (40, 96)  # probability of JPEG compression, and the range of its quality
 
@@ -46,43 +49,52 @@ _N_PASTED, _PASTED_SIDES = (3, 8), (16, 130)  # ranges of the number of objects,
 _TWIN, _TOUCHING, _RETEXTURED = 0.4, 0.35, 0.25
 _SPRITE_MARGIN = 8  # pixels around an object, into which it may deform
 
+_SLOWDOWNS = 3, 25  # range of the factor by which the motion of a real frame is slowed
+_ON_THE_SPOT = 0.4  # probability that its objects only deform in front of a fixed camera, as a speaker does
+
 
 def paste_objects(
     frame: SegmentedImage | None,
     still: SegmentedImage,
     draw_frame: Callable[[], SegmentedImage],
     rng: np.random.Generator,
+    *,
+    is_slow: bool = False,
 ) -> SegmentedImage:
     """Paste the objects of random frames onto a `frame` and its neighbors, or else onto a still image."""
     size = np.array(still.image_rgb.shape[1::-1])
     if frame is None:
-        motion = rng.choice([0, 0, 1, 3]) * draw_motion(
-            tuple(size[::-1]), size / 2, rng.choice([0, 0.3]), rng
-        )
+        camera_speed = rng.choice([0, 0, 0.3, 1] if is_slow else [0, 0, 1, 3])
+        motion = camera_speed * draw_motion(tuple(size[::-1]), size / 2, rng.choice([0, 0.3]), rng)
         frames = [warp(still.image_rgb, time * motion) for time in _TIMES]
         labels = np.zeros(size[::-1], np.uint8)
     else:
         previous, following = (frame.image_rgb if each is None else each for each in frame.neighbors)
         frames = [previous, frame.image_rgb, following]
         labels = renumber(frame.annotations[0].clip(min=0)).astype(np.uint16)
-    clip = film(Clip(frames, [labels] * len(_TIMES)), size, rng)
+    clip = film(Clip(frames, [labels] * len(_TIMES)), size, rng, pace=0.05 if is_slow else 1)
 
-    speed, first_label = draw_log_uniform(_MIN_SPEED, _MAX_SPEED, rng), int(labels.max()) + 1
-    sprite = path = None
+    speed, first_label = draw_log_uniform(*_FAST_SPEEDS, rng), int(labels.max()) + 1
+    sprite, path, pace = None, None, 1.0
     for label in range(first_label, first_label + rng.integers(*_N_PASTED)):
+        if is_slow:
+            speed = draw_log_uniform(*_SLOW_SPEEDS, rng)
+            pace = speed / _SLOW_SPEEDS[1]
         if sprite is None or rng.random() >= _TWIN:
-            sprite = _cut_out(draw_frame(), still.image_rgb, rng)
+            sprite = _cut_out(draw_frame(), still.image_rgb, pace, rng)
         side = draw_log_uniform(*_PASTED_SIDES, rng)
         if path is not None and rng.random() < _TOUCHING:
             path = path + rng.normal(0, side / 2, 2) + walk(rng, speed / 3, len(_TIMES), 2)
         else:
             path = size * rng.uniform(0.1, 0.9, 2) + walk(rng, speed, len(_TIMES), 2)
         if sprite is not None:
-            paste(clip, sprite, path, side, label, rng)
+            paste(clip, sprite, path, side, label, rng, pace=pace)
     return _with_flow(degrade(clip, rng).frames, clip.labels[1].astype(np.int32), rng)
 
 
-def move_objects(image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Generator) -> SegmentedImage:
+def move_objects(
+    image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Generator, *, is_slow: bool = False
+) -> SegmentedImage:
     """Move one to three segments against the background, which gets the label 0.
 
     They may have holes, and pass behind bars. If no segment has a suitable size, only the background moves.
@@ -91,9 +103,11 @@ def move_objects(image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Gen
     if len(chosen) == 0:
         return move_background(image_rgb, rng)
     shape, middle = segments.shape, np.divide(segments.shape[::-1], 2)
-    speed = draw_log_uniform(_MIN_SPEED, _MAX_SPEED, rng)
+    speed = draw_log_uniform(*(_SLOW_SPEEDS if is_slow else _FAST_SPEEDS), rng)
     camera = speed * rng.uniform(0, 1.2) * draw_motion(shape, middle, 0, rng)
     camera += speed * rng.uniform(0, 0.12) * draw_motion(shape, middle, 0.7, rng)  # mild parallax
+    if is_slow and rng.random() < _FIXED_CAMERA:
+        camera[:] = 0
 
     is_object = np.isin(segments, chosen)
     background, inside = _inpaint(image_rgb, is_object), np.argwhere(is_object)[:, ::-1]
@@ -103,6 +117,7 @@ def move_objects(image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Gen
         center = np.argwhere(segments == segment).mean(axis=0)[::-1]
         mask = (segments == segment) & is_solid
         labels[mask] = label
+        speed = draw_log_uniform(*_SLOW_SPEEDS, rng) if is_slow else speed
         motion = speed * rng.uniform(0.5, 1.3) * draw_motion(shape, center, rng.uniform(0, 0.6), rng)
         layers.append((image_rgb, mask.astype(np.float32), motion + camera if rng.random() < 0.5 else motion))
     if rng.random() < _WITH_BARS:  # Like a fence, they belong to the background.
@@ -161,6 +176,30 @@ def move_background(image_rgb: np.ndarray, rng: np.random.Generator) -> Segmente
     return _with_flow(frames, np.zeros(shape, np.int32), rng)
 
 
+def slow_down(frame: SegmentedImage, rng: np.random.Generator) -> SegmentedImage:
+    """Replace the neighbors of a real frame by closer ones, which are interpolated along its flow."""
+    assert frame.extra is not None
+    labels = frame.annotations[0]
+    flow, is_object = np.nan_to_num(frame.extra) / draw_log_uniform(*_SLOWDOWNS, rng), labels > 0
+    motions = [flow[..., :1:-1], flow[..., 1::-1]]  # to the previous and to the following frame
+    if rng.random() < _FIXED_CAMERA and is_object.any() and not is_object.all():
+        at_rest = is_object if rng.random() < _ON_THE_SPOT else ~is_object
+        for idx, motion in enumerate(motions):
+            motion = motion - np.median(motion[at_rest], axis=0)
+            is_covered = warp(is_object.view(np.uint8), motion, cv2.INTER_NEAREST) > 0
+            motions[idx] = (is_object | is_covered)[..., None] * motion
+    previous, following = (warp(frame.image_rgb, motion, cv2.INTER_CUBIC) for motion in motions)
+    deviation = rng.uniform(0.5, 3)
+    frames = [add_noise(each, deviation, rng) for each in (previous, frame.image_rgb, following)]
+    return _with_flow(frames, labels, rng)
+
+
+def estimate_again(frame: SegmentedImage, rng: np.random.Generator) -> SegmentedImage:
+    """Estimate the flow of a downsampled frame at its new size, where it is less accurate."""
+    previous, following = (frame.image_rgb if each is None else each for each in frame.neighbors)
+    return _with_flow([previous, frame.image_rgb, following], frame.annotations[0], rng)
+
+
 def choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Draw up to three labels. Segments along the image border are rarely objects, and less likely."""
     labels, sizes = np.unique(segments[segments >= 0], return_counts=True)
@@ -174,8 +213,10 @@ def choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarra
     return rng.choice(labels, n_chosen, replace=False, p=odds / odds.sum())
 
 
-def _cut_out(frame: SegmentedImage, texture: np.ndarray, rng: np.random.Generator) -> Clip | None:
-    """Return an object of a frame as a sprite that deforms; None if the frame has no object."""
+def _cut_out(
+    frame: SegmentedImage, texture: np.ndarray, pace: float, rng: np.random.Generator
+) -> Clip | None:
+    """Return an object of a frame as a sprite that deforms at a `pace`; None if the frame has no object."""
     labels = frame.annotations[0]
     if labels.max() <= 0:
         return None
@@ -190,6 +231,7 @@ def _cut_out(frame: SegmentedImage, texture: np.ndarray, rng: np.random.Generato
         image_rgb = cv2.resize(texture, mask.shape[::-1])
     image_rgb = recolor(SegmentedImage(frame.name, image_rgb, []), rng).image_rgb
     motion = draw_motion(mask.shape, np.divide(mask.shape[::-1], 2), rng.uniform(0, 2), rng, max_knots=7)
+    motion *= pace
     frames = [warp(image_rgb, time * motion) for time in _TIMES]
     return Clip(frames, [warp(mask, time * motion, cv2.INTER_NEAREST) for time in _TIMES])
 
