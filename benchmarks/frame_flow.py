@@ -1,13 +1,13 @@
 """Give the benchmarks the optical flow that `ssn-superpixels --flow` computes."""
 
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from lib.checkpoints.weights import load_model
-from lib.files.images import read_image_shape
-from lib.files.videos import video_of_images
-from lib.optflow.sources import FlowOfFrame, FlowSettings, choose_flow_settings
+from lib.files.videos import read_frame
+from lib.optflow.sources import FlowSettings, choose_flow_settings
+from lib.optflow.window import FrameWindow
 from lib.preprocessing.flow import FrameFlow
 
 
@@ -15,9 +15,8 @@ def estimate_frame_flow(
     files: Sequence[Path], idx: int, weights: Path | str, shape: tuple[int, int] | None = None
 ) -> FrameFlow:
     """Return the flow and the neighbors of a frame for a model, optionally at a size (H, W)."""
-    video = video_of_images(str(files[idx]), files[max(0, idx - 1) : idx + 2], frame_shape=shape)
-    source = FlowOfFrame(video, min(idx, 1), [], settings=_load_settings(weights), neighborhood=video)
-    return source.read(shape or read_image_shape(files[idx]))
+    read = partial(read_frame, files, frame_shape=shape)
+    return FrameWindow(read, len(files), _load_settings(weights)).read(idx)
 
 
 @cache

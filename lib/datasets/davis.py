@@ -1,6 +1,7 @@
 """DAVIS 2017 at 480p, frames of videos with one mask each: Pont-Tuset et al., arXiv 1704.00675."""
 
 import logging
+from functools import partial
 from pathlib import Path, PureWindowsPath
 
 import numpy as np
@@ -10,9 +11,10 @@ from lib.annotations.label_maps import cast_labels, read_label_map
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.text import read_lines
-from lib.files.videos import video_of_images
+from lib.files.videos import read_frame
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
 from lib.optflow.sources import FlowOfFrame, FlowSettings
+from lib.optflow.window import FrameCache, FrameWindow
 from lib.pairing.listing import list_folders, list_visible
 from lib.pairing.sequences import list_in_order
 from lib.runtime.defaults import VOID
@@ -86,10 +88,11 @@ class DAVISDataset(FileDataset):
             # Earlier versions resized frames of any height to this shape, and stored their flow in it.
             if archives[0].frame_shape == _FRAME_SHAPE:
                 self.frame_shape = _FRAME_SHAPE
+            cache = FrameCache()
             self.extras = [
                 flow
                 for archive, frames in zip(archives, frames_of_videos.values(), strict=True)
-                for flow in _flows_of_video(archive, frames, self.frame_shape)[:max_frames]
+                for flow in _flows_of_video(archive, frames, self.frame_shape, cache)[:max_frames]
             ]
 
     @property
@@ -206,16 +209,16 @@ def _videos_with_flow(
     return found or videos
 
 
-def _flows_of_video(archive: FlowArchive, frames: list[Path], shape: tuple[int, int]) -> list[FlowOfFrame]:
+def _flows_of_video(
+    archive: FlowArchive, frames: list[Path], shape: tuple[int, int], cache: FrameCache
+) -> list[FlowOfFrame]:
     """Return the flow of each frame. The file may hold it at the original size or at the size `shape`."""
     if archive.n_frames != len(frames):
         raise InputError(f"{archive.path} has flow for {archive.n_frames} frames; expected {len(frames)}")
     original = None if archive.frame_shape == shape else read_image_shape(frames[0])
     settings = FlowSettings(preset="")  # Stored flow is not estimated.
-    flows = []
-    for idx, frame in enumerate(frames):
-        neighborhood = video_of_images(str(frame), frames[max(0, idx - 1) : idx + 2])
-        flows.append(FlowOfFrame(archive, idx, archive.files, settings, original, neighborhood))
+    window = FrameWindow(partial(read_frame, frames), len(frames), settings, archive, cache=cache)
+    flows = [FlowOfFrame(window, idx, frames, original) for idx in range(len(frames))]
     if original is not None:
         flows[0].read(shape)  # Flow that does not fit is reported now, not in the middle of a run.
     return flows

@@ -57,9 +57,9 @@ def zero_unknown(flow: np.ndarray) -> np.ndarray:
     return np.where(np.isfinite(flow), flow, 0)
 
 
-def join_directions(previous: np.ndarray, flow: np.ndarray) -> np.ndarray:
-    """Return the flow between two frames, (H, W, 4), given the flow (H, W, 4) of each of them."""
-    return np.concatenate([previous[..., :2], flow[..., 2:]], axis=2)
+def stack_directions(forward: np.ndarray, backward: np.ndarray) -> np.ndarray:
+    """Return two flows as one array (H, W, 4). Single channels are copied faster than pairs."""
+    return np.dstack([flow[..., axis] for flow in (forward, backward) for axis in (0, 1)])
 
 
 def find_origins(forward: np.ndarray, backward: np.ndarray, step: int = 1) -> np.ndarray:
@@ -172,11 +172,6 @@ def drop_invalid_directions(flow: np.ndarray, *, starts_shot: bool, ends_shot: b
 def is_still(flow: np.ndarray) -> bool:
     """Return True if a flow (H, W, 2) is so slow that it may lead to a repeated frame."""
     return _top_speed(flow) < _MAX_REPEAT_SPEED
-
-
-def starts_still(flow: np.ndarray) -> bool:
-    """Return True if the flow (H, W, 4) of a frame has no backward direction, and a still forward one."""
-    return is_still(flow[..., :2]) and not flow[..., 2:].any()
 
 
 def _top_speed(flow: np.ndarray) -> float:

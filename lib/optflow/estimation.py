@@ -3,27 +3,24 @@
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from functools import partial
-from itertools import chain
 from typing import Any
 
 import numpy as np
 from PIL import Image
 
 from lib.files.images import accept_image
+from lib.optflow.consistency import stack_directions
 from lib.optflow.repeats import is_repeat
 from lib.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.preprocessing.image import Array
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import ValueRange, show_image
-from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.errors import InputError, need, size_text
 from lib.runtime.pipeline_settings import PipelineSettings
-from lib.runtime.threads import Mapper
 
 NEEDS_OPENCV = "optical flow needs OpenCV: pip install opencv-python-headless"
 
-ADAPTIVE, QUICK = "adaptive", "quick"  # presets for flow models and tracking; see `estimate_video_flow`
+ADAPTIVE, QUICK = "adaptive", "quick"  # presets for flow models and tracking; see `estimate_direction`
 
 _ADAPTIVE_PIXELS = 150_000  # at most, in the finest level of DIS; a 480p frame has 102,000 at half its size
 
@@ -86,53 +83,43 @@ def choose_preset(settings: PipelineSettings) -> str:
     return QUICK if settings.downsampling > 1 else ADAPTIVE
 
 
-def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: str) -> np.ndarray:
-    """Return the flow from one frame (H, W, 3) to the next and back; see `join_directions`."""
-    first, second = _to_gray(previous), _to_gray(image_rgb)
-    _check_size("the frame", second.shape, first.shape)
-    return _estimate_directions(preset, first.shape, (first, second), (second, first))
+def estimate_direction(
+    source_rgb: np.ndarray, target_rgb: np.ndarray, preset: str, name: str = "the frame"
+) -> np.ndarray:
+    """Return the flow (H, W, 2) from one frame (H, W, 3) to another, as (dy, dx).
 
-
-def estimate_video_flow(
-    name: str, frames: Iterable[np.ndarray], preset: str, mapper: Mapper = map
-) -> Iterator[np.ndarray]:
-    """Yield the forward and backward flow of each frame, in the layout of `FlowArchive.read_frame`.
-
-    The frames, (H, W, 3) uint8, are read one ahead, or further if `mapper` is that of `worker_threads`.
-    `name` identifies the video in error messages. `preset` is "ultrafast", "fast" or "medium", as in OpenCV,
+    `name` identifies the target in error messages. `preset` is "ultrafast", "fast" or "medium", as in OpenCV,
     or `ADAPTIVE`. That is "medium" with a coarser finest level for frames above 480p, so that the time hardly
     grows with their size. `QUICK` is `ADAPTIVE` with fewer patches and iterations. With these two
     presets, the flow to a repeated frame is zero despite compression noise.
     """
-    return mapper(partial(_estimate_frame_flow, preset), _with_neighbors(name, frames))
+    source, target = _to_gray(source_rgb), _to_gray(target_rgb)
+    _check_size(name, target.shape, source.shape)
+    if preset in (ADAPTIVE, QUICK) and is_repeat(source, target):
+        return np.zeros((*source.shape, 2), np.float32)
+    return _create_dis(preset, source.shape).calc(source, target, None)[..., ::-1]
 
 
-def _with_neighbors(name: str, frames: Iterable[np.ndarray]) -> Iterator[tuple]:
-    """Yield the previous, the current and the next frame in grayscale, with None beyond the ends."""
-    previous = current = None
-    for idx, following in enumerate(chain(map(_to_gray, frames), [None])):
-        if following is not None:
-            expected = following.shape if current is None else current.shape
-            _check_size(f"{name}: frame {idx}", following.shape, expected)
-        if current is not None:
-            yield previous, current, following
-        previous, current = current, following
+def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: str) -> np.ndarray:
+    """Return the flow from one frame (H, W, 3) to the next and back, (H, W, 4)."""
+    forward = estimate_direction(previous, image_rgb, preset)
+    return stack_directions(forward, estimate_direction(image_rgb, previous, preset))
 
 
-def _estimate_frame_flow(preset: str, frames: tuple) -> np.ndarray:
-    previous, current, following = frames
-    return _estimate_directions(preset, current.shape, (current, following), (current, previous))
-
-
-def _estimate_directions(preset: str, shape: tuple[int, ...], forward: tuple, backward: tuple) -> np.ndarray:
-    """Return the flow (H, W, 4) of two pairs (source, target) of frames; zero for a target of None."""
-    dis, flow = _create_dis(preset, shape), np.zeros((*shape, N_FLOW_CHANNELS), np.float32)
-    for channel, (source, target) in ((0, forward), (2, backward)):
-        if target is None or (preset in (ADAPTIVE, QUICK) and is_repeat(source, target)):
-            continue
-        vectors = dis.calc(source, target, None)  # (dx, dy)
-        flow[..., channel], flow[..., channel + 1] = vectors[..., 1], vectors[..., 0]
-    return flow
+def estimate_video_flow(name: str, frames: Iterable[np.ndarray], preset: str) -> Iterator[np.ndarray]:
+    """Yield the flow of each frame of the video `name`, in the layout of `FlowArchive.read_frame`."""
+    previous = None
+    for idx, image_rgb in enumerate(frames):
+        if previous is None:
+            _check_size(f"{name}: frame 0", image_rgb.shape[:2], image_rgb.shape[:2])
+            backward: np.ndarray = np.zeros((*image_rgb.shape[:2], 2), np.float32)
+        else:
+            forward = estimate_direction(previous, image_rgb, preset, f"{name}: frame {idx}")
+            yield stack_directions(forward, backward)
+            backward = estimate_direction(image_rgb, previous, preset)
+        previous = image_rgb
+    if previous is not None:
+        yield stack_directions(np.zeros_like(backward), backward)
 
 
 def _create_dis(preset: str, shape: tuple[int, ...]) -> Any:

@@ -4,12 +4,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from lib.files.images import accept_image
-from lib.files.videos import Video
 from lib.optflow.shot_changes import is_shot_change
-from lib.optflow.sources import FlowOfFrame, choose_flow_settings
+from lib.optflow.sources import choose_flow_settings
+from lib.optflow.window import FrameWindow
 from lib.preprocessing.flow import FrameFlow, check_flow
 from lib.preprocessing.image import Neighbors
 from lib.preprocessing.inputs import Inputs
@@ -26,9 +24,8 @@ def accept_neighbors(inputs: Inputs, neighbors: Sequence[Any], model: "Superpixe
     previous, following = adjacent = _check_neighbors(inputs, neighbors)
     if inputs.flow is None:
         frames = [each.without_holes() for each in (previous, image, following) if each is not None]
-        video = Video("the frames", np.arange(len(frames) + 1), frames.__iter__, value_range=value_range)
-        idx = 0 if previous is None else 1
-        return FlowOfFrame(video, idx, [], choose_flow_settings(model), neighborhood=video).read(image.shape)
+        window = FrameWindow(frames.__getitem__, len(frames), choose_flow_settings(model), None, value_range)
+        return window.read(0 if previous is None else 1)
 
     channels = check_flow(inputs.flow, image.shape)
     picture = replace(inputs, flow=FrameFlow(channels, Neighbors(*adjacent))).to_picture(hides_outside=False)

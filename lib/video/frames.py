@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import chain, pairwise, repeat
+from itertools import chain, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -16,20 +16,17 @@ from lib.annotations.labels import Label
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import ImageReader
-from lib.files.videos import Video, show_frame
+from lib.files.videos import Video
 from lib.optflow.archive import FlowArchive
-from lib.optflow.consistency import drop_invalid_directions, join_directions, starts_still
-from lib.optflow.estimation import estimate_video_flow
+from lib.optflow.consistency import stack_directions
 from lib.optflow.files import FlowFiles
-from lib.optflow.repeats import group_copies, is_repeat
-from lib.optflow.shot_changes import is_shot_change
+from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.sources import FlowSettings
+from lib.optflow.window import StreamWindow
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
-from lib.preprocessing.image import Neighbors
 from lib.preprocessing.inputs import Inputs
 from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.resampling import fit_flow
 from lib.preprocessing.scaling import show_image, to_uint8
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.signals import stop_flag
@@ -54,14 +51,14 @@ class Frame(NamedTuple):
 
     inputs: Inputs  # Its flow is set last, when the neighboring frames are known.
     flow: FrameFlow | None = None  # for the model
-    # For the tracker: the flow of the previous frame and of this one, before `drop_invalid_directions`.
+    # For the tracker: the flow from the previous frame to this one, and back.
     flow_pair: tuple[np.ndarray, np.ndarray] | None = None
     starts_shot: bool = False  # True if the frame follows a shot change
 
     @property
     def step(self) -> np.ndarray | None:
         """The flow from the previous frame to this one and back, (H, W, 4); None at the start of a shot."""
-        return None if self.flow_pair is None or self.starts_shot else join_directions(*self.flow_pair)
+        return None if self.flow_pair is None or self.starts_shot else stack_directions(*self.flow_pair)
 
     def repeats(self, other: "Frame") -> bool:
         """Return True if this frame differs from an earlier one only in its flow and in compression noise."""
@@ -120,8 +117,7 @@ def read_frames(
     )
     if flow_settings is None:
         return map(Frame, inputs)
-    frames = _add_flow(video, inputs, files.flow, flow_settings, mapper)
-    return _add_neighbors(frames) if flow_settings.drops_invalid else frames
+    return _add_flow(inputs, StreamWindow(video, flow_settings, files.flow), mapper)
 
 
 def _map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
@@ -144,59 +140,19 @@ def _of_one_size(images: Iterable[RawImage]) -> Iterator[RawImage]:
         yield image
 
 
-def _add_flow(
-    video: Video,
-    frames: Iterable[Inputs],
-    stored: FlowArchive | FlowFiles | None,
-    settings: FlowSettings,
-    mapper: Mapper,
-) -> Iterator[Frame]:
+def _add_flow(frames: Iterable[Inputs], window: StreamWindow, mapper: Mapper) -> Iterator[Frame]:
     """Yield each image with its `flow`, `flow_pair` and `starts_shot`."""
-    # `itertools.tee` would keep up to 57 frames that it has yielded.
-    waiting: deque[tuple[Inputs, np.ndarray]] = deque()
+    waiting: deque[Inputs] = deque()  # `itertools.tee` would keep up to 57 frames that it has yielded.
 
-    def read_ahead() -> Iterator[np.ndarray]:
-        contrast = VideoContrast()
+    def read_ahead() -> Iterator[RawImage]:
         for inputs in frames:
-            image_rgb = show_frame(inputs.image, contrast, inputs.value_range)
-            waiting.append((inputs, image_rgb))
-            yield image_rgb
+            waiting.append(inputs)
+            yield inputs.image
 
-    if stored is None:
-        flows = estimate_video_flow(video.name, read_ahead(), settings.preset, mapper)
-    else:
-        flows = (
-            fit_flow(stored.read_frame(idx), image_rgb.shape[:2], name=f"the flow in {stored.path}")
-            for idx, image_rgb in enumerate(read_ahead())
-        )
-    is_inverted = stored is not None and stored.is_inverted
-    previous_rgb = previous_flow = None
-    for flow in flows:
-        inputs, image_rgb = waiting.popleft()
-        frame = Frame(inputs, FrameFlow(flow))
-        if previous_rgb is not None and previous_flow is not None:
-            forward, backward = previous_flow[..., :2], flow[..., 2:]
-            starts_shot = not settings.single_shot and is_shot_change(
-                forward, backward, (previous_rgb, image_rgb), is_inverted=is_inverted
-            )
-            frame = frame._replace(flow_pair=(previous_flow, flow), starts_shot=starts_shot)
-        yield frame
-        previous_rgb, previous_flow = image_rgb, flow
-
-
-def _add_neighbors(frames: Iterable[Frame]) -> Iterator[Frame]:
-    """Give each flow its neighbors, and apply `drop_invalid_directions`. This reads one frame ahead."""
-    previous = None
-    for frame, following in pairwise(chain(frames, [None])):
-        assert frame is not None
-        assert frame.flow is not None
-        ends_shot = following is not None and following.starts_shot
-        flow = drop_invalid_directions(
-            frame.flow.channels, starts_shot=frame.starts_shot, ends_shot=ends_shot
-        )
-        neighbors = Neighbors(previous, None if following is None else following.inputs.image)
-        yield frame._replace(flow=FrameFlow(flow, neighbors))
-        previous = frame.inputs.image
+    for idx in window.slide(read_ahead(), mapper):
+        flow_pair = (window.flow(idx - 1, idx), window.flow(idx, idx - 1)) if idx else None
+        starts_shot = window.changes_shot(idx - 1, idx)
+        yield Frame(waiting.popleft(), window.read(idx), flow_pair, starts_shot)
 
 
 def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Frame]:
@@ -205,17 +161,15 @@ def _complete_inputs(frames: Iterable[Frame], *, is_guided: bool) -> Iterator[Fr
     for frame in frames:
         shot = VideoContrast() if frame.starts_shot else shot
         flow = frame.flow if is_guided else None
-        yield frame._replace(inputs=replace(frame.inputs, image=shot.update(frame.inputs.image), flow=flow))
+        inputs = replace(frame.inputs, image=shot.update(frame.inputs.image), flow=flow)
+        yield frame._replace(inputs=inputs, flow=flow)
 
 
 def _skip_repeats(frames: Iterable[Frame]) -> Iterator[Frame | None]:
     """Yield the frames, with None for each one that repeats the last yielded frame."""
     for copies in group_copies(frames, Frame.repeats):
-        first, n_skipped = next(copies), 0
-        if isinstance(first.inputs.flow, FrameFlow) and starts_still(first.inputs.flow.channels):
-            for copy in copies:
-                first = first._replace(inputs=replace(first.inputs, flow=copy.flow))
-                n_skipped += 1
-        yield first
+        first = next(copies)
+        n_skipped, chosen = choose_copy(enumerate(chain([first], copies)), lambda each: each[1].flow)
+        yield first._replace(inputs=replace(first.inputs, flow=chosen.inputs.flow))
         yield from repeat(None, n_skipped)
         yield from (None for _ in copies)

@@ -125,7 +125,7 @@ def test_a_damaged_frame_does_not_affect_distant_copies(tmp_path):
 
 def test_the_demo_searches_a_still_scene_once(tmp_path, monkeypatch):
     files, loaded = write_copies(tmp_path / "clip", [1, 30]), lib.load_model("fast_flow")
-    monkeypatch.setattr("lib.optflow.sources.is_repeat", compare := Mock(wraps=is_repeat))
+    monkeypatch.setattr("lib.optflow.window.is_repeat", compare := Mock(wraps=is_repeat))
     frames = [Settings(str(files[idx]), None, "fast_flow", 10, 1, None, (), True) for idx in (15, 1, 30)]
     inner, first, last = (segmenting.segment(each, device="cpu", loaded=loaded) for each in frames)
     np.testing.assert_array_equal([inner.labels, last.labels], 2 * [first.labels])

@@ -196,18 +196,14 @@ def test_some_frames_flicker_are_compressed_or_lack_a_neighbor():
     assert 2 < sum(each.extra[..., :2].any() != each.extra[..., 2:].any() for each in frames) < 30
 
 
-def test_the_outline_of_a_synthetic_object_moves_with_it(plain_scenes, monkeypatch):
+def test_the_outline_of_a_synthetic_object_moves_with_it(plain_scenes):
     """A white disk on black keeps its area only if its mask moves like its pixels."""
     disk = make_scene(shape=(160, 200)).annotations[0]
     image_rgb, frames = np.uint8(np.dstack(3 * [255 * disk])), []
 
-    def keep_frames(name, triple, *_):
-        frames.extend(triple)
-        return [np.zeros((160, 200, 4), np.float32)]
-
-    monkeypatch.setattr(synthetic_motion, "estimate_video_flow", keep_frames)
     for seed in range(5):
-        synthetic_motion.move_objects(image_rgb, disk, np.random.default_rng(seed))
+        moved = synthetic_motion.move_objects(image_rgb, disk, np.random.default_rng(seed))
+        frames += [moved.image_rgb, *moved.neighbors]
     assert max(np.mean((frame[..., 0] > 127) != disk) for frame in frames) > 0.02
     assert min((frame[..., 0] > 127).sum() for frame in frames) > 0.75 * disk.sum()
 

@@ -4,15 +4,14 @@ Each scene has three frames, of which the middle one is annotated. The flow is u
 frames, so it has the artifacts of real flow. Positions here are (x, y), and displacements are (dx, dy).
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Callable
 
 import cv2
 import numpy as np
 from scipy import ndimage
 
 from lib.datasets.base import SegmentedImage, renumber
-from lib.optflow.estimation import QUICK, estimate_video_flow
+from lib.optflow.estimation import QUICK, estimate_direction
 from lib.preprocessing.image import Neighbors
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.training.augmentation import compress, recolor
@@ -265,13 +264,9 @@ def _inpaint(image_rgb: np.ndarray, mask: np.ndarray) -> np.ndarray:
 
 def _with_flow(frames: list[np.ndarray], labels: np.ndarray, rng: np.random.Generator) -> SegmentedImage:
     """Return the middle one of three frames, with its labels, its neighbors and its estimated flow."""
-
-    def map_middle(estimate: Callable, triples: Iterable) -> Iterator[np.ndarray]:
-        return map(estimate, islice(triples, 1, 2))
-
     if rng.random() < _COMPRESSED:
         quality = int(rng.integers(*_QUALITIES))
         frames = [compress(frame, quality) for frame in frames]
-    (flow,) = estimate_video_flow("synthetic motion", frames, QUICK, map_middle)
+    flow = np.dstack([estimate_direction(frames[1], other, QUICK) for other in (frames[2], frames[0])])
     neighbors = Neighbors(frames[0], frames[2])
     return SegmentedImage("synthetic motion", frames[1], [labels], flow, N_FLOW_CHANNELS, neighbors=neighbors)
