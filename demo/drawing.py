@@ -17,7 +17,7 @@ _CLICK_COLORS = {CUT_OUT: "#00c853", NOT_THIS: "#d50000", FOCUS: "#2962ff"}
 _OPACITY = 0.45  # The image stays visible under the color of an object.
 _BOUNDARY_OPACITY = 0.65  # The superpixels are fainter than the outlines of the objects.
 _TAG_ALPHA = 190  # of 255; a part that the object still lacks stays visible under its name.
-_LARGE_OBJECT = 0.1  # fraction of the visualization from which an object carries its name
+_LARGE_OBJECT = 0.15  # fraction of the visualization from which an object carries its name
 # These sizes are in pixels of the visualization, which a phone shows at a third of its width.
 _OUTLINE_WIDTH, _CLICK_RADIUS, _FONT_SIZE, _PADDING = 3, 10, 28, 6
 
