@@ -23,6 +23,7 @@ from lib.cli.evaluation import (
     evaluate_models,
     keep_resumed_models,
     open_set,
+    resumed_frame_gap,
 )
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
@@ -62,6 +63,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     data.add_argument("--data_root", type=Path, help=root)
     cli.add_shared(data, *cli.FOLDER_OPTIONS, "flow")
+    cli.add_shared(data, "frame_gap", default=None, stored="1, or the gap of the resumed evaluation")
     cli.add_shared(data, "davis_root", "davis_optflow_folder", "optflow_method")
     composite = f"trained_models/{DEFAULT_COMPOSITE_WEIGHTS.name} for optical flow, no composite for --extra"
     cli.add_shared(model, "comp_model_weights", default=None, stored=composite)
@@ -78,6 +80,7 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
     args = build_parser().parse_args(argv)
     check_evaluation_args(args)
+    args.frame_gap = args.frame_gap or resumed_frame_gap(args)
     check_composite_data(args)
     if not args.data_root and not cli.uses_davis(args):
         raise InputError("no dataset to evaluate: omit --eval_on_davis False, or give --data_root")

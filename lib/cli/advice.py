@@ -64,6 +64,8 @@ def inference_command(
         values = getattr(args, name, None)
         if values is not None:
             words += [f"--{name}", *(values if isinstance(values, list | tuple) else [values])]
+    if with_extra and getattr(args, "frame_gap", 1) > 1:
+        words += ["--frame_gap", args.frame_gap]
     is_composite = with_extra and weights != args.base_model_weights
     words += ["--comp_model_weights" if is_composite else "--base_model_weights", weights]
     settings = training.settings

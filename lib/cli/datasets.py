@@ -91,6 +91,9 @@ def check_composite_data(args: argparse.Namespace) -> None:
         raise InputError(
             f"--davis_optflow_folder is for --davis_root without flow files; give --flow {folder}"
         )
+    if args.frame_gap > 1 and (has_channels or args.flow or args.davis_optflow_folder):
+        found = "extra channels" if has_channels else "stored flow"
+        raise InputError(f"--frame_gap needs estimated optical flow, but this run takes {found}")
     if args.data_root and not has_flow and not has_channels:
         raise InputError(
             "--data_root needs extra channels: give --flow for the optical flow of videos, --extra for a "
@@ -102,8 +105,8 @@ def open_flow(args: argparse.Namespace, model: Any, *datasets: lib.FileDataset) 
     """Give the datasets that have no extra channels yet the optical flow that `model` gets in inference."""
     for dataset in datasets:
         if not dataset.extras:
-            paths = getattr(args, "flow", None) or ()
-            lib.add_flow(dataset, lib.choose_flow_settings(model, paths, args.optflow_method))
+            paths, gap = getattr(args, "flow", None) or (), getattr(args, "frame_gap", 1)
+            lib.add_flow(dataset, lib.choose_flow_settings(model, paths, args.optflow_method, gap))
 
 
 def _open_folder(args: argparse.Namespace, option: str) -> lib.FolderDataset:

@@ -131,6 +131,12 @@ def resumed_methods(args: argparse.Namespace) -> dict[str, dict[str, Any]]:
     return _resumed_record(args).get("methods", {})
 
 
+def resumed_frame_gap(args: argparse.Namespace) -> int:
+    """Return the frame gap of the evaluation that `--resume` continues, or else 1."""
+    gap = str(_resumed_record(args).get("options", {}).get("frame_gap"))
+    return int(gap) if gap.isdecimal() else 1
+
+
 def _resumed_record(args: argparse.Namespace) -> dict[str, Any]:
     """Return the record of the evaluation that `--resume` continues; it is empty for a new evaluation."""
     from lib.evaluation.record import read_record  # This loads PyTorch, which --help must not wait for.

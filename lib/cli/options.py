@@ -33,6 +33,7 @@ from lib.runtime.defaults import (
     DEFAULT_N_ITER,
     DEFAULT_OPTFLOW_SCALE,
     DEFAULT_POS_SCALE,
+    MAX_FRAME_GAP,
     PRECISIONS,
 )
 from lib.runtime.errors import InputError
@@ -159,6 +160,13 @@ class _Shared:
     )
     optflow_method = option(
         "select a flow method, such as dis or gma, if the folder has HDF5 flow files of several"
+    )
+    frame_gap = option(
+        f"compare each frame with those N frames away, at most {MAX_FRAME_GAP}; try 4 if objects move less "
+        "than 2 pixels per frame; needs estimated flow",
+        type=number(int, low=1, high=MAX_FRAME_GAP),
+        default=1,
+        metavar="N",
     )
 
     # Superpixels

@@ -20,15 +20,15 @@ _ADD_NEIGHBORS = (
 def add_flow(dataset: FileDataset, settings: FlowSettings) -> None:
     """Give each image of a dataset the optical flow that inference computes for it with these settings.
 
-    The flow is read or estimated whenever an image is read, so it takes no memory in between. Raises
+    The flow is read or estimated whenever an image is read, and only the latest stays in memory. Raises
     `InputError` if flow files are missing, or if the frames have no neighbors to estimate the flow from.
     """
     if isinstance(dataset, FolderDataset) and not settings.paths:
-        _check_neighbors(dataset)
+        _check_neighbors(dataset, settings.frame_gap)
     dataset.extras = flows_of_images(dataset.image_files, settings, dataset.reader)
 
 
-def _check_neighbors(dataset: FolderDataset) -> None:
+def _check_neighbors(dataset: FolderDataset, frame_gap: int) -> None:
     """Reject a video of a single frame, and warn if the numbers show that a neighbor is missing."""
     for video in dict.fromkeys(dataset.sequence_keys):
         if len(video.frames) == 1:
@@ -37,7 +37,11 @@ def _check_neighbors(dataset: FolderDataset) -> None:
         if not video.is_numbered:
             text = "the frames in %s have no numbers, so they are taken in alphabetical order"
             log_once(logger, "no numbers", text, video.folder)
+        positions = {frame: idx for idx, frame in enumerate(video.frames)}
         for frame, following in find_gaps(video.frames):
-            if frame in dataset.labels or following in dataset.labels:
+            idx = positions[following]
+            if any(
+                each in dataset.labels for each in video.frames[max(0, idx - frame_gap) : idx + frame_gap]
+            ):
                 text = "the frame numbers have gaps or repeats, so the flow leads from %s to %s; %s"
                 log_once(logger, "gaps", text, frame, following.name, _ADD_NEIGHBORS)

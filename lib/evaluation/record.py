@@ -48,7 +48,7 @@ _PROJECT = "ssn_superpixels"  # The key of this project among the versions of a 
 _PACKAGES = ("torch", "numpy", "scipy", "scikit-image", "pillow", "h5py")
 
 # These options change the scores, but appear nowhere else in the record.
-_READING_OPTIONS = ("ignore_label", "value_range", "bands", "extra_bands", "extra_missing")
+_READING_OPTIONS = ("ignore_label", "value_range", "bands", "extra_bands", "extra_missing", "frame_gap")
 
 
 class EvaluationSet(NamedTuple):
@@ -224,7 +224,7 @@ def _check_same_run(record: Mapping[str, Any], earlier: Mapping[str, Any], out_d
 
 def _list_settings(record: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return the settings of a record that change the scores, by keys such as "data.cells.images"."""
-    settings = {}
+    settings: dict[str, Any] = {} if prefix else {"options.frame_gap": "1"}  # Not every record has it.
     for name, value in record.items():
         # Options are compared as strings, because earlier versions stored other types.
         if prefix == "options.":

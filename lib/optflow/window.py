@@ -21,6 +21,7 @@ from lib.optflow.estimation import estimate_direction
 from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.shot_changes import is_shot_change
+from lib.optflow.speed import SpeedSurvey, measure_speed
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
 from lib.preprocessing.image import NO_NEIGHBORS, Neighbors
@@ -78,16 +79,20 @@ class FrameWindow:
 
     def __post_init__(self) -> None:
         self._key = object()  # With the window as its key, the cache would be part of a reference cycle.
+        self._survey = SpeedSurvey(self.n_frames)
         self._shot_changes: dict[tuple[int, int], bool] = {}
         self._repeats: dict[tuple[int, int], bool] = {}
 
     def read(self, idx: int) -> FrameFlow:
         """Return the flow and the neighbors of a frame, and move the window there."""
         flow, chosen = self._read_own(idx), idx
-        if self.joins_copies and _may_repeat(flow):
+        if self.joins_copies and (self.settings.frame_gap > 1 or _may_repeat(flow)):
             with suppress(InputError):  # An unusable file is reported when its frame is segmented.
                 chosen = choose_copy(self._find_copies(idx), self._read_own)
                 flow = flow if chosen == idx else self._read_own(chosen)
+        if self.settings.suggests_gap and self._survey.needs(idx) and flow.channels.any():
+            other = chosen + 1 if flow.channels[..., :2].any() else chosen - 1
+            self._survey.add(idx, measure_speed(*self._show(chosen, other), self.flow(chosen, other)))
         self._move(min(idx, chosen), max(idx, chosen))
         return flow
 
@@ -117,7 +122,7 @@ class FrameWindow:
 
     def _read_own(self, idx: int) -> FrameFlow:
         """Return the flow and the neighbors of a frame, whether or not it is repeated."""
-        previous, following = idx - 1, idx + 1
+        previous, following = self._reach(idx, -1), self._reach(idx, 1)
         directions = [
             self.flow(idx, other)
             if 0 <= other < self.n_frames or self.stored is not None  # Stored flow may lead out of the video.
@@ -131,6 +136,22 @@ class FrameWindow:
         with suppress(InputError):  # Stored flow works alone.
             neighbors = Neighbors(self._neighbor(idx, previous), self._neighbor(idx, following))
         return FrameFlow(channels, neighbors)
+
+    def _reach(self, idx: int, step: int) -> int:
+        """Return the furthest frame of the shot within the gap, or else an index outside the video."""
+        if self.settings.frame_gap == 1:
+            return idx + step  # Raw composites take the flow across a shot change too.
+
+        def continues(last: int) -> bool:
+            return 0 <= last + step < self.n_frames and not self.changes_shot(*sorted((last, last + step)))
+
+        if not continues(idx):
+            return self.n_frames if step > 0 else -1
+        furthest = idx + step
+        with suppress(InputError):  # An unusable file ends the shot, and is reported with its own frame.
+            while abs(furthest - idx) < self.settings.frame_gap and continues(furthest):
+                furthest += step
+        return furthest
 
     def _neighbor(self, idx: int, other: int) -> RawImage | None:
         fits = 0 <= other < self.n_frames and self._image(other).shape == self._image(idx).shape
@@ -170,7 +191,7 @@ class FrameWindow:
         show = partial(show_frame, recent=VideoContrast(), value_range=self.value_range)
         if 0 < source < target and not self._image(target).is_displayable:
             with suppress(InputError):
-                show(self._image(source - 1))
+                show(self._image(max(0, source - self.settings.frame_gap)))
         return to_uint8(show(self._image(source))), to_uint8(show(self._image(target)))
 
     def _read_stored(self, idx: int) -> np.ndarray:
@@ -179,7 +200,7 @@ class FrameWindow:
 
     def _move(self, first: int, last: int) -> None:
         """Forget what the next frames do not need."""
-        self.cache.keep(self._key, first - _MARGIN, last + 1 + _MARGIN)
+        self.cache.keep(self._key, first - _MARGIN, last + self.settings.frame_gap + _MARGIN)
 
 
 class StreamWindow(FrameWindow):
@@ -190,28 +211,30 @@ class StreamWindow(FrameWindow):
     ) -> None:
         self._images: dict[int, RawImage] = {}
         self._shown: dict[int, np.ndarray] = {}
-        super().__init__(self._images.__getitem__, 0, settings, stored, video.value_range)
+        super().__init__(self._images.__getitem__, len(video), settings, stored, video.value_range)
 
     def slide(self, images: Iterable[RawImage], mapper: Mapper) -> Iterator[int]:
         """Yield the index of each frame as soon as it can be `read`. `mapper` computes the flow ahead."""
+        gap = self.settings.frame_gap
         for idx in mapper(self._link, self._append(images)):
-            if idx >= 1:
-                yield idx - 1
-        yield from range(self.n_frames)[-1:]
+            if idx >= gap:
+                yield idx - gap
+        yield from range(self.n_frames)[-gap:]
 
     def _append(self, images: Iterable[RawImage]) -> Iterator[int]:
         contrast = VideoContrast()
         for idx, image in enumerate(images):
             self._images[idx] = image
             self._shown[idx] = to_uint8(show_frame(image, contrast, self.value_range))
-            self.n_frames += 1
+            self.n_frames = idx + 1  # A file may hold fewer frames than it did when it was opened.
             yield idx
 
     def _link(self, idx: int) -> int:
         """Fill the cache with the flow between a frame and its earlier neighbors."""
-        if idx >= 1:
-            self.flow(idx - 1, idx)
-            self.flow(idx, idx - 1)
+        for earlier in {idx - 1, idx - self.settings.frame_gap}:
+            if earlier >= 0:
+                self.flow(earlier, idx)
+                self.flow(idx, earlier)
         return idx
 
     def _show(self, source: int, target: int) -> tuple[np.ndarray, np.ndarray]:
@@ -225,7 +248,7 @@ class StreamWindow(FrameWindow):
     def _move(self, first: int, last: int) -> None:
         self.cache.keep(self._key, first, self.n_frames)
         for frames in (self._images, self._shown):
-            frames.pop(first - 1, None)
+            frames.pop(first - self.settings.frame_gap, None)
 
 
 def _may_repeat(flow: FrameFlow) -> bool:

@@ -376,3 +376,30 @@ def test_the_flow_of_davis_is_estimated(davis_root):
     np.testing.assert_array_equal(run.data.train_set[0].extra, flow.read((60, 92)).channels)
     results = evaluation.main([f"--davis_root={davis_root}", f"--davis_split={both}", "--nspix=8", *BRIEF])
     assert [row["images"] for row in results["DAVIS both.txt"]] == [4, 4, 4]
+
+
+@pytest.mark.slow
+def test_training_and_evaluation_take_a_gap_and_keep_it_when_resumed(caplog, capsys):
+    for seed, name in enumerate(["bay", "reef"]):
+        write_video(name, draw(seed, (-1, -0.5, 0, 0.5, 1)), [2])
+    training.main([*ON_VIDEOS, *ONE_STEP, "--frame_gap=2"])
+    dataset = training.main(["--resume=auto", "--train_iter=2"]).data.train_set
+    outer = [Image.open(dataset.image_files[0].with_stem(name)) for name in ("00000", "00004")]
+    np.testing.assert_array_equal(dataset[0].neighbors, outer)
+    assert "--frame_gap 2" in shlex.join(advised_options(caplog))
+
+    argv = [*ON_VIDEOS, *BRIEF, "--nspix=8"]
+    runs = [], ["--out_dir=scores", "--frame_gap=2"], ["--out_dir=scores", "--resume"]
+    near, far, resumed = (evaluation.main([*argv, *each])["videos"][-1]["asa"] for each in runs)
+    assert near != far == resumed
+    capsys.readouterr()
+    assert "another run" in fails_with(evaluation.main, [*argv, *runs[2], "--frame_gap=1"], capsys)
+    assert "contradicts 2" in fails_with(training.main, ["--resume=auto", "--frame_gap=1"], capsys)
+
+
+@pytest.mark.parametrize("script", [training, evaluation])
+@pytest.mark.parametrize(
+    "data", ["--data_root=. --flow=.", "--data_root=. --extra=.", "--davis_root=. --davis_optflow_folder=."]
+)
+def test_a_gap_needs_estimated_flow(script, data, capsys):
+    assert "needs estimated optical flow" in fails_with(script.main, [*data.split(), "--frame_gap=4"], capsys)

@@ -1,0 +1,166 @@
+"""Single frames, folders and videos get the same neighbors and flow, at any frame gap."""
+
+import pickle
+import tracemalloc
+from unittest.mock import Mock
+
+import cv2
+import h5py
+import numpy as np
+import pytest
+from PIL import Image
+
+import lib
+import segment
+from helpers import fails_with, write_frames
+from lib.optflow import window
+from lib.runtime.threads import worker_threads
+from lib.video.frames import FrameFiles, read_frames
+from scenes import ASTRONAUT, GRAVEL, make_clip
+
+SHAPE = 96, 128
+SETTINGS = lib.FlowSettings("quick", drops_invalid=True)
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    caplog.set_level("INFO")
+
+
+def film(n_frames, speed, *, pan=0, noise=1):
+    """Return frames of a camouflaged disk, and its masks. Speeds are in pixels per frame."""
+
+    def move(values, distance):
+        matrix = np.float32([[1, 0, distance], [0, 1, 0]])
+        return cv2.warpAffine(np.float32(values), matrix, SHAPE[::-1], borderMode=cv2.BORDER_REFLECT)
+
+    rng, disk = np.random.default_rng(0), np.hypot(*np.ogrid[-48:48, -44:84]) < 24
+    frames, masks = [], []
+    for idx in range(n_frames):
+        alpha, coat = (move(each, (speed + pan) * idx) for each in (disk, GRAVEL[300:, 300:]))
+        gray = alpha * coat + (1 - alpha) * move(GRAVEL, pan * idx) + rng.normal(0, noise, SHAPE)
+        frames.append(np.dstack(3 * [gray.clip(0, 255).astype(np.uint8)]))
+        masks.append(alpha > 0.5)
+    return frames, masks
+
+
+def stream(folder, settings, mapper=map):
+    video = lib.open_video(folder)
+    return read_frames(video, video.read_raw(), FrameFiles(), settings, mapper)
+
+
+@pytest.mark.parametrize("model", ["fast_flow", "small_composite"])
+@pytest.mark.parametrize("gap", [1, 3])
+def test_neighbors_at_the_gap_give_the_labels_of_the_command(gap, model, tmp_path):
+    frames, _ = film(5, 1)
+    write_frames(tmp_path / "clip", frames)
+    options = ["--flow", "--nspix=12", f"--frame_gap={gap}", f"--comp_model_weights={model}"]
+    segment.main(["--video=clip", *options, "--save_labels=video.h5"])
+    segment.main(["clip", *options, "--save_labels=labels/{name}.png"])
+    segmenter = lib.Segmenter.from_checkpoint(model)
+    with h5py.File("video.h5") as video:
+        for idx, frame in enumerate(frames):
+            others = np.clip([idx - gap, idx + gap], 0, 4)
+            labels = segmenter(frame, 12, neighbors=[None if t == idx else frames[t] for t in others]).labels
+            np.testing.assert_array_equal(video["labels"][idx], labels)
+            np.testing.assert_array_equal(Image.open(f"labels/{idx}.png"), labels)
+
+
+def test_a_gap_ends_with_its_shot_and_tracks_link_adjacent_frames(tmp_path):
+    disk, other = make_clip(8, SHAPE)[0], ASTRONAUT[100:196, 200:328]
+    frames = [*disk[:5], other, *disk[5:]]
+    files, settings = write_frames(tmp_path / "clip", frames), SETTINGS._replace(frame_gap=3)
+    expected = [(None, 3), (0, 4), (0, 4), (0, 4), (1, None), (None, None), (None, 8), (6, 8), (6, None)]
+    videos = (stream(tmp_path / "clip", each) for each in (settings, SETTINGS))
+    for pair, source, far, near in zip(expected, lib.flows_of_images(files, settings), *videos, strict=True):
+        for flow in (source.read(SHAPE), far.flow):
+            np.testing.assert_array_equal(flow.channels, far.flow.channels)
+            for neighbor, idx in zip(flow.neighbors, pair, strict=True):
+                assert neighbor is None if idx is None else (neighbor.colors == frames[idx]).all()
+        np.testing.assert_array_equal(far.step, near.step)
+
+
+def test_a_gap_ends_before_a_damaged_frame(tmp_path):
+    frames, _ = film(5, 1)
+    files = write_frames(tmp_path / "clip", frames)
+    files[3].write_bytes(b"damaged")
+    (source,) = lib.flows_of_images(files[:1], SETTINGS._replace(frame_gap=4))
+    np.testing.assert_array_equal(source.read(SHAPE).neighbors[1].colors, frames[2])
+
+
+@pytest.mark.parametrize("n_threads", [1, 2])
+@pytest.mark.parametrize(("gap", "n_pairs"), [(1, 11), (4, 11 + 8 + 4)])
+def test_each_pair_is_estimated_once_per_direction(gap, n_pairs, n_threads, tmp_path, monkeypatch):
+    files, settings = write_frames(tmp_path / "clip", film(12, 1)[0]), SETTINGS._replace(frame_gap=gap)
+    monkeypatch.setattr(window, "estimate_direction", estimate := Mock(wraps=window.estimate_direction))
+    with worker_threads(n_threads) as mapper:
+        list(mapper(lambda source: source.read(SHAPE), lib.flows_of_images(files, settings)))
+        assert len(estimate.call_args_list) == 2 * n_pairs
+        list(stream(tmp_path / "clip", settings, mapper))
+        assert len(estimate.call_args_list) == 4 * n_pairs
+
+
+@pytest.mark.parametrize("idx", [0, 10, 50, 99])
+def test_the_search_in_a_still_scene_is_bounded(idx, tmp_path, monkeypatch):
+    files = write_frames(tmp_path / "clip", 100 * [ASTRONAUT[:32, :48]])
+    monkeypatch.setattr("lib.optflow.sources.read_frame", read := Mock(wraps=lib.files.videos.read_frame))
+    (source,) = lib.flows_of_images([files[idx]], SETTINGS)
+    assert not source.read((32, 48)).channels.any()
+    assert read.call_count <= window.MAX_COPIES + 2
+
+
+@pytest.mark.parametrize("kind", ["video", "folder", "many folders"])
+def test_memory_does_not_grow_with_the_number_of_frames(kind, tmp_path):
+    settings, peaks = SETTINGS._replace(frame_gap=3), []
+    for n_frames in (12, 36):
+        parts = np.split(np.stack(film(n_frames, 1)[0]), n_frames // 6 if kind == "many folders" else 1)
+        folders = [write_frames(tmp_path / f"{n_frames}_{idx}", part) for idx, part in enumerate(parts)]
+        sources = lib.flows_of_images([file for files in folders for file in files], settings)
+        flows = (each.read(SHAPE) for each in sources)
+        flows = stream(folders[0][0].parent, settings) if kind == "video" else flows
+        tracemalloc.start()
+        assert sum(1 for _ in flows) == n_frames
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert peaks[1] < 1.25 * peaks[0]
+
+
+def test_a_worker_gets_the_window_without_its_cache(tmp_path):
+    source = lib.flows_of_images(write_frames(tmp_path / "clip", film(3, 1)[0]), SETTINGS)[1]
+    expected, pickled = source.read(SHAPE).channels, pickle.dumps(source)
+    assert len(pickled) < 5000
+    np.testing.assert_array_equal(pickle.loads(pickled).read(SHAPE).channels, expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ([], "--frame_gap needs optical flow"),
+        (["--temporal"], "--frame_gap needs optical flow"),
+        (["--extra=clip"], "--frame_gap needs optical flow"),
+        (["--flow=clip"], "--frame_gap needs estimated flow"),
+        (["--flow", "--frame_gap=31"], "at most 30"),
+    ],
+)
+def test_one_line_explains_a_conflict(options, message, tmp_path, capsys):
+    write_frames(tmp_path / "clip", film(2, 1)[0])
+    assert message in fails_with(segment.main, ["clip", "--frame_gap=4", *options], capsys)
+
+
+@pytest.mark.parametrize(
+    ("motion", "options", "n_lines"),
+    [
+        ({"speed": 0.4}, ["--video=clip"], 1),
+        ({"speed": 1.5, "pan": 3}, ["clip"], 1),
+        ({"speed": 0.4}, ["clip", "--frame_gap=2"], 0),
+        ({"speed": 4}, ["clip"], 0),
+        ({"speed": 0, "pan": 0.7}, ["clip"], 0),
+        ({"speed": 0, "noise": 0}, ["--video=clip"], 0),
+        ({"speed": 0, "noise": 12}, ["--video=clip"], 0),
+    ],
+)
+def test_only_slow_objects_get_the_advice(motion, options, n_lines, tmp_path, caplog):
+    write_frames(tmp_path / "clip", film(5, **motion)[0])
+    segment.main([*options, "--flow", "--nspix=8"])
+    assert caplog.text.count("--frame_gap") == n_lines
