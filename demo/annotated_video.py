@@ -24,7 +24,7 @@ from lib.runtime.errors import InputError
 if TYPE_CHECKING:
     import numpy as np
 
-    from lib.inference.corrections import Keyframe
+    from lib.propagation.corrections import Keyframe
     from lib.video.linking import LinkedVideo
 
 Report = Callable[[str, int, int], None]  # It takes a stage, and the numbers of finished and of all frames.
@@ -137,7 +137,7 @@ class AnnotatedVideo:
 
     def keyframes(self, marks: Marks) -> dict[int, Keyframe]:
         """Return the annotated frames, in order."""
-        from lib.inference.corrections import correct_keyframe
+        from lib.propagation.corrections import correct_keyframe
 
         result = self.find_result(marks)
         keyframes = dict(result.keyframes) if result else {}
@@ -155,7 +155,7 @@ class AnnotatedVideo:
 
     def propagate(self, marks: Marks, weights: str, device: Any, report: Report) -> None:
         """Propagate the keyframes. The first call with a checkpoint builds the graph."""
-        from lib.inference.corrections import propagate_keyframes
+        from lib.propagation.corrections import propagate_keyframes
         from lib.video.frames import FrameFiles
         from lib.video.linking import LinkedVideo, default_flow
 

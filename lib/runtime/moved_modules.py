@@ -31,6 +31,7 @@ _MOVED = {
     "recipe": "training",
     "settling": "postprocessing.refinement",
     "training_run": "training",
+    "video.propagator": "propagation.propagator",
     "weights": "checkpoints.weights",
 }
 # Names that went to another module than the rest of theirs.

@@ -1,1 +1,1 @@
-"""The method for videos: tracking, the graph of a whole video, its supervoxels, and mask propagation."""
+"""The method for videos: tracking, the graph of a whole video, and its supervoxels."""

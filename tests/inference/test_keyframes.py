@@ -14,8 +14,8 @@ from skimage.data import astronaut
 
 from lib.annotations.label_maps import voc_colors
 from lib.datasets.constraints import find_corrections, find_frame_labels
-from lib.inference.keyframes import read_keyframes
 from lib.pairing.sequences import name_frames
+from lib.propagation.keyframe_files import read_keyframes
 from lib.runtime.errors import InputError
 from mask_formats import COLORS, EDITORS, FOLDER, FORMATS, NAMES, cut_out, save, write_labelme, write_parts
 

@@ -12,8 +12,8 @@ from PIL import Image
 import propagate_masks
 from lib.annotations.label_maps import voc_colors
 from lib.datasets.constraints import find_frame_labels, find_known_in_frames
-from lib.inference.keyframes import read_keyframes
 from lib.pairing.sequences import name_frames
+from lib.propagation.keyframe_files import read_keyframes
 from mask_formats import COLORS, cut_out
 
 SHAPE, N_FRAMES = (64, 96), 5

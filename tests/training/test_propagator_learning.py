@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 import lib
+from lib.propagation.propagator import Propagator
 from lib.training.propagation.sweeps import validate
 from lib.training.scenes.propagation_clips import ClipGenerator
-from lib.video.propagator import Propagator
 from scenes import move_disks
 
 

@@ -9,10 +9,10 @@ from skimage.data import astronaut, coffee
 import lib
 from benchmarks.benchmark_identities import MAX_STRAY, draw_clip
 from lib.networks.detector import ContourNetwork
+from lib.propagation.masks import measure_labels
+from lib.propagation.memory import Memory
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.video.linking import LinkedVideo, default_flow
-from lib.video.memory import Memory
-from lib.video.propagation import measure_labels
-from lib.video.region_tensors import Links, Regions, to_tensor
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_channels, accept_video
 from scenes import make_clip, move_disks

@@ -13,14 +13,14 @@ from torch import Tensor, nn
 from tqdm import trange
 
 from lib.datasets.base import FileDataset
+from lib.propagation.masks import measure_labels
+from lib.propagation.propagator import Propagator
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.notices import hides_progress
 from lib.segmenter import Segmenter
 from lib.training.scenes.propagation_clips import ClipGenerator
 from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, default_flow
-from lib.video.propagation import measure_labels
-from lib.video.propagator import Propagator
-from lib.video.region_tensors import Links, Regions, to_tensor
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_video
 

@@ -15,11 +15,11 @@ from scipy.sparse import csr_array
 
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.image import Array, Picture, as_array, drop_leading_axes
+from lib.propagation.keyframes import Keyframes
+from lib.propagation.propagator import Propagator
+from lib.propagation.sweeps import Estimate, Sweeper
 from lib.runtime.errors import InputError
-from lib.video.keyframes import Keyframes
-from lib.video.propagator import Propagator
 from lib.video.regions import FrameRegions, find_shots
-from lib.video.sweeps import Estimate, Sweeper
 from lib.video.tracks import count_overlaps
 
 logger = logging.getLogger(__name__)

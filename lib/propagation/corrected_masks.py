@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from skimage.segmentation import find_boundaries
 
-from lib.inference.frame_annotations import Annotation
-from lib.legacy.mask_folders import CORRECTION_WORD, warn_of_replacement
+from lib.pairing.mask_folders import CORRECTION_WORD, warn_of_replacement
+from lib.propagation.frame_annotations import Annotation
 
 logger = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.networks.detector import ContourNetwork
 from lib.networks.on_regions import mlp
+from lib.propagation.memory import Reference, References, Sightings, sample_regions
+from lib.propagation.region_tensors import Links, Regions
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
 from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
-from lib.video.memory import Reference, References, Sightings, sample_regions
-from lib.video.region_tensors import Links, Regions
 
 N_CONTEXT = 48  # All 448 channels of the detector would take more memory than the rest of a frame.
 _N_COMPARED_CONTEXT = 16  # Linked and adjacent regions compare only the first channels, which saves time.

@@ -13,10 +13,10 @@ from PIL import Image
 from lib.annotations.annotation_files import lay_on_top
 from lib.annotations.label_maps import LOSSY_SUFFIXES, LabelMapFile, is_natural_image, voc_colors
 from lib.annotations.meaning import Decision, Label
-from lib.inference.frame_annotations import WHITE, Annotation
-from lib.inference.identities import MAX_LINE, Objects, identify_objects, to_rgb
-from lib.legacy.corrected_masks import replace_corrected
 from lib.outputs.writing import MAX_PNG_LABEL
+from lib.propagation.corrected_masks import replace_corrected
+from lib.propagation.frame_annotations import WHITE, Annotation
+from lib.propagation.identities import MAX_LINE, Objects, identify_objects, to_rgb
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.video.region_tensors import Regions
+from lib.propagation.region_tensors import Regions
 
 # A sample has a fraction of the regions of its frame, but at least these numbers in all and for each label.
 # The time of matching grows with the samples.

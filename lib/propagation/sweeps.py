@@ -12,12 +12,12 @@ import torch
 from scipy.ndimage import uniform_filter
 from scipy.sparse import csr_array
 
+from lib.propagation.keyframes import Keyframes
+from lib.propagation.memory import Memory
+from lib.propagation.propagator import Propagator
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.device import network_inference
 from lib.runtime.signals import stop_flag
-from lib.video.keyframes import Keyframes
-from lib.video.memory import Memory
-from lib.video.propagator import Propagator
-from lib.video.region_tensors import Links, Regions, to_tensor
 from lib.video.regions import FrameRegions, average_maps, count_embedding
 from lib.video.tracks import average_features, count_overlaps
 

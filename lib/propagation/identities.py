@@ -19,8 +19,8 @@ from PIL import ImageColor
 
 from lib.annotations.label_maps import LabelMapFile, color_key, voc_colors
 from lib.annotations.stored_labels import Key
-from lib.inference.frame_annotations import WHITE, Annotation, name_objects
 from lib.pairing.kinds import words_of
+from lib.propagation.frame_annotations import WHITE, Annotation, name_objects
 
 logger = logging.getLogger(__name__)
 

@@ -13,11 +13,13 @@ from lib.datasets.folder import without_placeholders
 from lib.files.atomic import atomic_path, check_distinct, name_failed_write, own_folder, prepare_out_dir
 from lib.files.marks import PROPAGATED, is_propagated, mark_mask
 from lib.files.videos import NEEDS_AV, open_video
-from lib.inference.keyframes import read_keyframes, reject_missing_frames
 from lib.outputs.drawing import draw_masks
 from lib.outputs.video_writing import write_video
 from lib.pairing.listing import list_visible
 from lib.pairing.sequences import name_frames
+from lib.propagation.keyframe_files import read_keyframes, reject_missing_frames
+from lib.propagation.masks import check_masks
+from lib.propagation.propagator import load_propagator
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, count_text, need
 from lib.runtime.notices import RESULT, hides_progress
@@ -25,8 +27,6 @@ from lib.runtime.signals import preparing_run, stop_flag
 from lib.segmenter import Segmenter
 from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, default_flow
-from lib.video.propagation import check_masks
-from lib.video.propagator import load_propagator
 
 logger = logging.getLogger(__name__)
 

@@ -13,11 +13,11 @@ import numpy as np
 
 from lib.files.marks import PARTIAL, mark_mask
 from lib.files.videos import Video
-from lib.inference.keyframes import Keyframes
-from lib.inference.mask_files import write_mask
 from lib.outputs.drawing import draw_masks
 from lib.outputs.video_writing import write_video
 from lib.pairing.sequences import name_frames
+from lib.propagation.keyframe_files import Keyframes
+from lib.propagation.mask_files import write_mask
 from lib.runtime.defaults import VOID
 from lib.video.linking import LinkedVideo
 
