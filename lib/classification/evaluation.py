@@ -11,7 +11,7 @@ import numpy as np
 
 from lib.classification.classes import Classes
 from lib.classification.features import FeatureReader
-from lib.classification.fitting import Classifier, Example, Fitter, read_examples, report_classes
+from lib.classification.fitting import ClassExample, Classifier, Fitter, read_examples, report_classes
 from lib.classification.forest import class_ious, count_classes, count_confusions, fit_forest
 from lib.classification.objects import f1_score, find_objects, match_objects
 from lib.datasets.ground_truth import survey_objects
@@ -83,8 +83,8 @@ def fit_and_evaluate(
 
 
 def _fit_folds(
-    fit: Fitter, examples: Sequence[Example], scenes: np.ndarray, held_out: np.ndarray
-) -> Iterator[tuple[Classifier, Example]]:
+    fit: Fitter, examples: Sequence[ClassExample], scenes: np.ndarray, held_out: np.ndarray
+) -> Iterator[tuple[Classifier, ClassExample]]:
     """Yield each image of the `held_out` scenes with a classifier that has not seen its scene."""
     for first in range(min(_N_FOLDS, len(held_out))):
         is_tested = np.isin(scenes, held_out[first::_N_FOLDS])
@@ -94,7 +94,7 @@ def _fit_folds(
             yield from ((classifier, each) for each in compress(examples, is_tested))
 
 
-def _score(fit: Fitter, pairs: Iterable[tuple[Classifier, Example]]) -> Scores:
+def _score(fit: Fitter, pairs: Iterable[tuple[Classifier, ClassExample]]) -> Scores:
     """Return the scores over all pixels and objects of some images."""
     names, counted = fit.classes.names, [] if fit.is_sparse else fit.classes.foreground
     confusions, matches = np.zeros((len(names), len(names))), np.zeros((len(names), 3), np.int64)
@@ -110,7 +110,7 @@ def _score(fit: Fitter, pairs: Iterable[tuple[Classifier, Example]]) -> Scores:
     return Scores(ious, {names[idx]: matches[idx] for idx in counted if matches[idx].any()})
 
 
-def _score_regions(example: Example, classes: Classes) -> Scores:
+def _score_regions(example: ClassExample, classes: Classes) -> Scores:
     """Return the IoU over folds of the regions of one image. No superpixel that touches a fold is fitted."""
     (labels, _, truth), n_classes = example.load_maps(), len(classes.names)
     fold_of, confusions = np.full(truth.objects.max() + 1, -1, np.int8), np.zeros((n_classes, n_classes))

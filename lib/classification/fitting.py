@@ -36,7 +36,7 @@ _MIN_SPARSE_VOID = 0.15  # fraction of an image; the void bands around complete 
 
 
 @dataclass(frozen=True, eq=False)
-class Example:
+class ClassExample:
     """The superpixels of an annotated image."""
 
     features: np.ndarray  # (S, F)
@@ -65,7 +65,7 @@ class Fitter:
     is_sparse: bool  # Strokes and sample polygons tell nothing about objects.
     min_object_area: float | None = None
 
-    def __call__(self, examples: Sequence[Example]) -> Classifier:
+    def __call__(self, examples: Sequence[ClassExample]) -> Classifier:
         """Fit the forest, and choose the counting rules on its out-of-bag predictions."""
         features = np.concatenate([each.features for each in examples])
         counts = np.concatenate([each.counts for each in examples])
@@ -79,14 +79,14 @@ class Fitter:
                 rules[idx] = _tune_splitting(examples, predictions, idx, rules[idx])
         return Classifier(forest, rules)
 
-    def _min_area(self, examples: Sequence[Example], class_idx: int) -> float:
+    def _min_area(self, examples: Sequence[ClassExample], class_idx: int) -> float:
         if self.min_object_area is not None:
             return self.min_object_area
         areas = np.concatenate([each.areas[class_idx] for each in examples])
         return 0 if self.is_sparse or not areas.size else SPECK_FRACTION * float(np.median(areas))
 
 
-def read_examples(reader: FeatureReader, classes: Classes) -> list[Example]:
+def read_examples(reader: FeatureReader, classes: Classes) -> list[ClassExample]:
     """Segment and describe the annotated images."""
     dataset, n_classes, examples = classes.dataset, len(classes.names), []
     for idx in tqdm(range(len(dataset)), "annotated", unit="image", disable=hides_progress()):
@@ -98,11 +98,11 @@ def read_examples(reader: FeatureReader, classes: Classes) -> list[Example]:
         areas = [each[each > 0] for each in sizes]
         is_sparse = _is_sparse(truth, labels != OUTSIDE, classes.foreground)
         maps = zlib.compress(pickle.dumps((labels, image.boundaries, truth)), level=1)
-        examples.append(Example(image.features, counts, areas, is_sparse, maps))
+        examples.append(ClassExample(image.features, counts, areas, is_sparse, maps))
     return examples
 
 
-def report_classes(classes: Classes, examples: Sequence[Example]) -> None:
+def report_classes(classes: Classes, examples: Sequence[ClassExample]) -> None:
     """Log the pixels and objects of each class, and warn of those that the superpixels cannot represent."""
     confusions = np.sum(
         [count_confusions(each.counts.argmax(axis=1), each.counts) for each in examples], axis=0
@@ -128,7 +128,7 @@ def _is_sparse(truth: Truth, is_valid: np.ndarray, foreground: list[int]) -> boo
 
 
 def _tune_splitting(
-    examples: Sequence[Example], predictions: Sequence[np.ndarray], class_idx: int, rule: CountingRule
+    examples: Sequence[ClassExample], predictions: Sequence[np.ndarray], class_idx: int, rule: CountingRule
 ) -> CountingRule:
     """Return the rule with the best prominence for a class, measured on evenly spaced examples."""
     annotated = [idx for idx, each in enumerate(examples) if each.counts[:, class_idx].any()]
@@ -140,7 +140,7 @@ def _tune_splitting(
     return rule._replace(prominence=choose_prominence(np.sum(matches, axis=0)))
 
 
-def _try_splits(example: Example, predicted: np.ndarray, idx: int, rule: CountingRule) -> np.ndarray:
+def _try_splits(example: ClassExample, predicted: np.ndarray, idx: int, rule: CountingRule) -> np.ndarray:
     """Return `match_objects` for one class and all `PROMINENCES`, around its median annotated pixel."""
     labels, boundaries, truth = example.load_maps()
     pixels = np.flatnonzero(truth.classes == idx)

@@ -35,7 +35,7 @@ class Click(NamedTuple):
     is_positive: bool
 
 
-class Cues:
+class ClickCues:
     """The cues of an image as float32 tensors, and methods that describe the clicks on it."""
 
     def __init__(self, regions: Regions) -> None:

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from lib.checkpoints.weights import check_finite, read_checkpoint
-from lib.interactive.cues import N_CLICK_CUES, N_EDGE_CUES, N_PAIR_CUES, N_REGION_CUES, Cues, assign_bins
+from lib.interactive.cues import N_CLICK_CUES, N_EDGE_CUES, N_PAIR_CUES, N_REGION_CUES, ClickCues, assign_bins
 from lib.networks.detector import ContourNetwork
 from lib.networks.on_regions import mlp
 from lib.runtime.device import network_inference
@@ -28,10 +28,10 @@ _SELF_AFFINITY, _LOG_AFFINITY_RANGE = 0.1, (-12, 6)
 _EPS = 1e-4
 
 
-class Encoding(NamedTuple):
+class ClickEncoding(NamedTuple):
     """What the network computes from an image before the first click."""
 
-    cues: Cues
+    cues: ClickCues
     fine: Tensor  # (R, _N_FINE)
     coarse: Tensor  # (S, _N_COARSE)
     biases: Tensor  # (_N_BLOCKS, _N_HEADS, S, S): of the attention
@@ -81,7 +81,7 @@ class ClickNetwork(nn.Module):
         self.rounds = nn.ModuleList(mlp(n_round_inputs, 2 * _N_FINE, _N_FINE) for _ in range(_N_ROUNDS))
         self.output = nn.Linear(_N_FINE, 1)
 
-    def encode(self, cues: Cues) -> Encoding:
+    def encode(self, cues: ClickCues) -> ClickEncoding:
         """Compute everything that does not depend on the clicks."""
         context = _CONTEXT_GAIN * self.fine_context(cues.context)
         pooled = F.dropout1d(cues.pooled_context.T, _CONTEXT_DROPOUT, self.training).T
@@ -99,7 +99,7 @@ class ClickNetwork(nn.Module):
 
         # Likewise, it corrects an attention that falls with the distance.
         biases = _LOGIT_GAIN * self.embed_pairs(cues.of_pairs) - cues.of_pairs[..., :1]
-        return Encoding(
+        return ClickEncoding(
             cues,
             fine=self.embed_regions(torch.cat([context, cues.of_regions], dim=1)),
             coarse=self.coarse_context(_CONTEXT_GAIN * pooled),
@@ -109,7 +109,7 @@ class ClickNetwork(nn.Module):
             histograms=[*cues.histograms, bins],
         )
 
-    def forward(self, image: Encoding, clicks: Tensor) -> Tensor:
+    def forward(self, image: ClickEncoding, clicks: Tensor) -> Tensor:
         """Map the cues of the clicks (B, R, C) to logits (4, B, R), after the attention and each round.
 
         A logit is positive if the pixels of a region that the last click can change belong to the object.
@@ -153,14 +153,14 @@ def _gather(values: Tensor, indices: Tensor) -> Tensor:
     return values.gather(-1, indices.expand(*values.shape[:-1], -1))
 
 
-def _diffuse(image: Encoding, round_idx: int, values: Tensor, own: Tensor) -> Tensor:
+def _diffuse(image: ClickEncoding, round_idx: int, values: Tensor, own: Tensor) -> Tensor:
     """Return the weighted mean of the `values` (..., R) of the adjacent regions, and a region's `own`."""
     messages = image.affinities[round_idx] * _gather(values, image.cues.sources)
     kept = image.self_affinities[round_idx] * own
     return kept.scatter_add(-1, image.cues.targets.expand_as(messages), messages)
 
 
-def _collect_evidence(image: Encoding, round_idx: int, belief: Tensor, changeable: Tensor) -> Tensor:
+def _collect_evidence(image: ClickEncoding, round_idx: int, belief: Tensor, changeable: Tensor) -> Tensor:
     """Describe the object that has the probabilities `belief` (B, R), as seen from each region, (B, 8, R).
 
     The evidence is the diffused belief, the likelihood ratio of object and background in each histogram, and

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from lib.interactive.cues import Click, Cues
-from lib.interactive.network import ClickNetwork, Encoding, load_click_network
+from lib.interactive.cues import Click, ClickCues
+from lib.interactive.network import ClickEncoding, ClickNetwork, load_click_network
 from lib.interactive.regions import describe_regions
 from lib.interactive.rules import change_regions, drop_fragments, hits_detail, set_details
 from lib.postprocessing.connectivity import OUTSIDE
@@ -25,16 +25,16 @@ class ClickedImage:
 
     def __init__(self, graph: RegionGraph, image_rgb: np.ndarray) -> None:
         self.graph, self.image_rgb = graph, image_rgb
-        self._latest: tuple[ClickNetwork, Encoding] | None = None
+        self._latest: tuple[ClickNetwork, ClickEncoding] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.graph, self.image_rgb)  # The preparation is large, and can be repeated.
 
-    def encode(self, network: ClickNetwork) -> Encoding:
+    def encode(self, network: ClickNetwork) -> ClickEncoding:
         """Return the result of `network.encode`. The cues are also shared between networks."""
         latest = self._latest  # Another thread may replace it.
         if latest is None or latest[0] is not network:
-            cues = latest[1].cues if latest else Cues(describe_regions(self.graph, self.image_rgb))
+            cues = latest[1].cues if latest else ClickCues(describe_regions(self.graph, self.image_rgb))
             latest = self._latest = network, network.encode(cues)
         return latest[1]
 

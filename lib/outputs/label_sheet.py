@@ -27,7 +27,7 @@ _SHADE = 0.5  # brightness of pixels without a label
 
 
 @dataclass
-class _Example:
+class _Preview:
     """Photo, reduced, with its first annotation."""
 
     name: str
@@ -36,7 +36,7 @@ class _Example:
     share_without: float  # of the pixels: void, or in no object
 
     @classmethod
-    def of(cls, image: SegmentedImage) -> "_Example":
+    def of(cls, image: SegmentedImage) -> "_Preview":
         labels = image.annotations[0]
         scale = _SIDE / max(labels.shape)
         height, width = (max(1, round(side * scale)) for side in labels.shape)
@@ -66,10 +66,10 @@ def draw_labels(datasets: Mapping[str, Any], folder: Path) -> None:
         return
     rows = []
     for name, dataset in datasets.items():
-        examples: list[_Example] = []
+        examples: list[_Preview] = []
         start = math.inf  # after the first photo, for which libraries are loaded
         for image in _read_spread(dataset):
-            examples.append(_Example.of(image))
+            examples.append(_Preview.of(image))
             start = min(start, time.process_time())
             if time.process_time() - start > _SECONDS / len(datasets):
                 break
@@ -95,7 +95,7 @@ def _read_spread(dataset: FileDataset) -> Iterator[SegmentedImage]:
         yield dataset.read(dataset.image_files[idx], dataset.label_files[idx])
 
 
-def _draw_row(examples: list[_Example], title: str) -> np.ndarray:
+def _draw_row(examples: list[_Preview], title: str) -> np.ndarray:
     """Draw photos side by side, each with what its labels are below."""
     height = max(len(each.picture) for each in examples)
     row = np.full((height, _N_COLUMNS * (_SIDE + 10), 3), 255, np.uint8)

@@ -16,7 +16,7 @@ from lib.files.videos import Video
 from lib.outputs.drawing import draw_masks
 from lib.outputs.video_writing import write_video
 from lib.pairing.sequences import name_frames
-from lib.propagation.keyframe_files import Keyframes
+from lib.propagation.keyframe_files import AnnotatedFrames
 from lib.propagation.mask_files import write_mask
 from lib.runtime.defaults import VOID
 from lib.video.linking import LinkedVideo
@@ -75,7 +75,7 @@ def propagate_keyframes(
             for idx, (_, mask) in enumerate(first_pass)
             if idx in keyframes
         }
-    stored = Keyframes(masks, "P", 0)
+    stored = AnnotatedFrames(masks, "P", 0)
     names = [f"{frame.stem}.png" for frame in name_frames(Path(video.name), len(video))]
     for folder in ("keyframes", "masks"):
         (out_dir / folder).mkdir()

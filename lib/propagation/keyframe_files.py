@@ -26,7 +26,7 @@ _N_PALETTE_COLORS = 256
 _N_LOGGED_FRAMES = 20
 
 
-class Keyframes(NamedTuple):
+class AnnotatedFrames(NamedTuple):
     """The masks of the annotated frames, and the format in which they were stored."""
 
     masks: dict[int, np.ndarray]  # (H, W) by frame index, with `VOID` for pixels without an annotation
@@ -53,7 +53,7 @@ def read_keyframes(
     *,
     partial: bool = False,
     corrections: Mapping[int, Path] | None = None,
-) -> Keyframes:
+) -> AnnotatedFrames:
     """Read the ground truth of some `frames` of the size (H, W). Those of a video file are only names.
 
     `identify_objects` gives each object its label. With `partial`, a mask need not show all objects.
@@ -126,21 +126,21 @@ def _log_objects(masks: Mapping[int, np.ndarray], frames: Sequence[Path], object
         logger.info("further annotated frames: %s", shorten(names_of_others, MAX_LINE))
 
 
-def _choose_format(masks: dict[int, np.ndarray], objects: Objects, fill: int) -> Keyframes:
+def _choose_format(masks: dict[int, np.ndarray], objects: Objects, fill: int) -> AnnotatedFrames:
     """Return masks with a format that holds all labels and `fill`, and shows each object in its color."""
     colors = {label: to_rgb(color) for label, color in objects.colors.items()}
     if objects.mode == "RGB":
         table = [colors.get(label, (0, 0, 0)) for label in range(max(colors) + 1)]
-        return Keyframes(masks, "RGB", len(table), np.array([*table, to_rgb(fill)]).astype(np.uint8))
+        return AnnotatedFrames(masks, "RGB", len(table), np.array([*table, to_rgb(fill)]).astype(np.uint8))
     highest = max(fill, *(mask.max() for mask in masks.values()))
     if highest >= _N_PALETTE_COLORS:
-        return Keyframes(masks, "I;16", fill)
+        return AnnotatedFrames(masks, "I;16", fill)
     if objects.mode == "1" and highest <= 1:
-        return Keyframes(masks, "1", fill)
+        return AnnotatedFrames(masks, "1", fill)
     if objects.mode != "P" and all(label == color for label, color in objects.colors.items()):
-        return Keyframes(masks, "L", fill)
+        return AnnotatedFrames(masks, "L", fill)
     table = [colors.get(label, tuple(color)) for label, color in enumerate(objects.palette)]
-    return Keyframes(masks, "P", fill, np.array(table, np.uint8))
+    return AnnotatedFrames(masks, "P", fill, np.array(table, np.uint8))
 
 
 def reject_missing_frames(labels: Mapping[int, Sequence[Label]], frames: Sequence[Path]) -> None:

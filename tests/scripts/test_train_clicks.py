@@ -11,7 +11,7 @@ from PIL import Image
 import lib
 import train_clicks
 from helpers import fails_with, write_davis_splits
-from lib.interactive.cues import Cues
+from lib.interactive.cues import ClickCues
 from lib.interactive.network import load_click_network
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.clicks.episodes import Episode
@@ -90,7 +90,7 @@ def test_scenes_of_every_kind_show_objects(splits):
 @pytest.mark.slow
 def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
     examples, rng = lib.build_click_examples(splits[0], 3, "training"), np.random.default_rng(0)
-    episodes = [Episode(each, Cues(each.regions), rng) for each in 10 * examples]
+    episodes = [Episode(each, ClickCues(each.regions), rng) for each in 10 * examples]
     assert {each.mask.any() for each in episodes} == {False, True}
     for episode in (each for each in episodes if each.iou < 1):
         episode.click()

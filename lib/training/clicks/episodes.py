@@ -6,9 +6,9 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from lib.interactive.cues import Click, Cues
+from lib.interactive.cues import Click, ClickCues
 from lib.interactive.rules import change_regions
-from lib.training.clicks.examples import Example
+from lib.training.clicks.examples import ClickExample
 from lib.training.scenes.clips import draw_log_uniform, draw_motion, warp
 
 # With these probabilities, the user wants two objects, or a part of one. Clicks thus overrule the saliency.
@@ -26,7 +26,7 @@ _REDUNDANT = 0.04  # probability of a further click on a correct pixel, as on an
 class Episode:
     """The clicks on one object of an example, and the mask that they have led to."""
 
-    def __init__(self, example: Example, cues: Cues, rng: np.random.Generator) -> None:
+    def __init__(self, example: ClickExample, cues: ClickCues, rng: np.random.Generator) -> None:
         self._regions, self._cues, self._rng = example.regions, cues, rng
         label, other = rng.choice(len(example.odds), 2, p=example.odds)
         self.truth, self.mask = example.labels == label, np.zeros(example.labels.shape, bool)

@@ -40,7 +40,7 @@ _MIN_RECALL, _MAX_AREA = 0.5, 0.75
 _load_segmenter = cache(Segmenter.from_checkpoint)
 
 
-class Example(NamedTuple):
+class ClickExample(NamedTuple):
     """The regions of a scene, with its ground truth."""
 
     kind: str  # of the scene
@@ -69,7 +69,7 @@ def _without_warnings() -> Iterator[None]:
         logging.disable(before)
 
 
-def build_click_examples(data: ClickData, n_scenes: int, name: str) -> list[Example]:
+def build_click_examples(data: ClickData, n_scenes: int, name: str) -> list[ClickExample]:
     """Generate scenes, and return those that show an object. The same arguments give the same scenes."""
     logger.info("generating %d %s scenes from %d images", n_scenes, name, sum(map(len, data)))
     rng, examples = np.random.default_rng(0), []
@@ -84,7 +84,7 @@ def build_click_examples(data: ClickData, n_scenes: int, name: str) -> list[Exam
         odds[0] = 0
         if odds.any():
             labels = labels.astype(np.min_scalar_type(labels.max()))
-            examples.append(Example(scene.name, regions, labels, odds / odds.sum(), propagated))
+            examples.append(ClickExample(scene.name, regions, labels, odds / odds.sum(), propagated))
     if not examples:
         raise RunError(f"no {name} scene shows an object; raise `n_scenes`")
     return examples

@@ -12,11 +12,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.interactive.cues import Cues, to_tensor
+from lib.interactive.cues import ClickCues, to_tensor
 from lib.interactive.network import ClickNetwork
 from lib.interactive.regions import Regions
 from lib.training.clicks.episodes import Episode
-from lib.training.clicks.examples import Example
+from lib.training.clicks.examples import ClickExample
 from lib.training.optimizers import build_optimizers
 from lib.training.recipe import Recipe
 from lib.training.streams import train_on_streams
@@ -40,7 +40,7 @@ _N_EMBEDDING, _SEPARATIONS, _SPREADS, _NOISES = 4, (0.6, 1.6), (0, 0.05, 0.15, 0
 
 
 def train_click_network(
-    train: Sequence[Example], val: Sequence[Example], out: Path, *, n_steps: int, seed: int
+    train: Sequence[ClickExample], val: Sequence[ClickExample], out: Path, *, n_steps: int, seed: int
 ) -> None:
     """Train a new network on the CPU, and save it to the file `out`; see `train_on_streams`."""
     torch.manual_seed(seed)
@@ -55,12 +55,12 @@ def train_click_network(
 
 
 @torch.no_grad()
-def validate(network: ClickNetwork, examples: Sequence[Example]) -> float:
+def validate(network: ClickNetwork, examples: Sequence[ClickExample]) -> float:
     """Return the mean IoU after each of the first four clicks. Every call draws the same objects."""
     network.eval()
     ious = []
     for idx, example in enumerate(examples):
-        image = network.encode(Cues(example.regions))
+        image = network.encode(ClickCues(example.regions))
         episode = Episode(example, image.cues, np.random.default_rng(idx))
         for _ in range(_N_VALIDATION_CLICKS):
             if episode.iou < 1:
@@ -71,12 +71,12 @@ def validate(network: ClickNetwork, examples: Sequence[Example]) -> float:
 
 
 def _draw_losses(
-    network: ClickNetwork, examples: Iterator[Example], rng: np.random.Generator
+    network: ClickNetwork, examples: Iterator[ClickExample], rng: np.random.Generator
 ) -> Iterator[dict[str, Tensor]]:
     """Yield the loss terms of one further click on a few objects of an image, without end."""
     for example in examples:
         is_adapted = example.regions.embedding_kind is None and rng.random() < _ADAPTED.get(example.kind, 0)
-        cues = Cues(_imitate_adapted_model(example, rng) if is_adapted else example.regions)
+        cues = ClickCues(_imitate_adapted_model(example, rng) if is_adapted else example.regions)
         episodes: list[Episode] = []
         for _ in range(rng.choice(_N_CLICKS)):
             good_iou = rng.uniform(*_GOOD_IOUS)
@@ -89,7 +89,7 @@ def _draw_losses(
             yield terms
 
 
-def _compute_terms(logits: Tensor, episodes: Sequence[Episode], cues: Cues) -> dict[str, Tensor]:
+def _compute_terms(logits: Tensor, episodes: Sequence[Episode], cues: ClickCues) -> dict[str, Tensor]:
     """Return the loss terms of the logits (4, B, R). They count pixels, also within partly covered regions.
 
     The regret is the IoU that a click loses. The logarithms of the other terms would reward a gamble.
@@ -118,7 +118,7 @@ def _compute_terms(logits: Tensor, episodes: Sequence[Episode], cues: Cues) -> d
     return {name: (torch.tensor(_OUTPUT_WEIGHTS) @ term).mean() for name, term in terms.items()}
 
 
-def _imitate_adapted_model(example: Example, rng: np.random.Generator) -> Regions:
+def _imitate_adapted_model(example: ClickExample, rng: np.random.Generator) -> Regions:
     """Return regions whose embedding separates the objects from the background, and less from each other."""
     regions = example.regions
     objects = rng.normal(0, rng.choice(_SPREADS), (len(example.odds), _N_EMBEDDING))

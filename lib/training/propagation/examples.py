@@ -15,7 +15,7 @@ from tqdm import trange
 from lib.datasets.base import FileDataset
 from lib.propagation.masks import measure_labels
 from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, Regions, to_tensor
+from lib.propagation.region_tensors import Links, RegionTensors, to_tensor
 from lib.runtime.notices import hides_progress
 from lib.segmenter import Segmenter
 from lib.training.scenes.propagation_clips import ClipGenerator
@@ -44,15 +44,15 @@ _ALIKE_CONTRAST = 0.25
 _DISTORTION, _FRAME_DISTORTION = 0.4, 0.12
 
 
-class Example(NamedTuple):
+class ClipExample(NamedTuple):
     """The graph of a clip of T frames, with its ground truth."""
 
-    frames: list[Regions]  # with all channels of the context, in float16
+    frames: list[RegionTensors]  # with all channels of the context, in float16
     links: list[Links]  # T - 1
     truths: list[Tensor]  # each (R, C): the pixels of each label in each region, at full resolution
     n_static: int  # see `Clip`
 
-    def steps(self, indices: Sequence[int]) -> Iterator[tuple[Regions, Regions, Links, Tensor]]:
+    def steps(self, indices: Sequence[int]) -> Iterator[tuple[RegionTensors, RegionTensors, Links, Tensor]]:
         """Yield the frame, the previous frame, their links and the ground truth for each step of a sweep."""
         for before, idx in pairwise(indices):
             frame, previous, links = self.frames[idx], self.frames[before], self.links[min(before, idx)]
@@ -72,7 +72,7 @@ class Example(NamedTuple):
         return self._replace(truths=[each @ assignment for each in self.truths])
 
 
-def build_examples(videos: FileDataset, stills: FileDataset, n_clips: int, name: str) -> list[Example]:
+def build_examples(videos: FileDataset, stills: FileDataset, n_clips: int, name: str) -> list[ClipExample]:
     """Generate clips, and build their graphs. The same arguments always give the same clips."""
     text = "generating %d %s clips from %d videos and %d images"
     logger.info(text, n_clips, name, len(set(videos.sequence_keys)), len(stills))
@@ -80,7 +80,7 @@ def build_examples(videos: FileDataset, stills: FileDataset, n_clips: int, name:
     return [_build_example(videos, stills, idx) for idx in indices]
 
 
-def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> Example:
+def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> ClipExample:
     clip = ClipGenerator(videos, stills, seed=idx).make_clip()
     segmenter, unprojected = _load_segmenter(_MODELS[idx % len(_MODELS)]), Propagator()
     # The projection is trained, so the graph keeps its input.
@@ -94,9 +94,9 @@ def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> Exampl
         single_shot=True,
         progress=None,
     )
-    example, n_labels = Example([], [], [], clip.n_static), int(np.max(clip.labels)) + 1
+    example, n_labels = ClipExample([], [], [], clip.n_static), int(np.max(clip.labels)) + 1
     for frame, labels in zip(linked.frames, clip.labels, strict=True):
-        regions = Regions.from_frame(frame, count_embedding(linked.frames))
+        regions = RegionTensors.from_frame(frame, count_embedding(linked.frames))
         example.frames.append(regions._replace(context=regions.context.half()))
         fractions = to_tensor(measure_labels(frame, labels.astype(int), n_labels).toarray())
         example.truths.append(frame.factor**2 * regions.sizes[:, None] * fractions)
@@ -104,7 +104,9 @@ def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> Exampl
     return example
 
 
-def choose_objects(example: Example, key_indices: Sequence[int], rng: np.random.Generator) -> Example | None:
+def choose_objects(
+    example: ClipExample, key_indices: Sequence[int], rng: np.random.Generator
+) -> ClipExample | None:
     """Keep some objects that a keyframe shows, and return None if there is none.
 
     The other objects become distractors in the background.
@@ -120,7 +122,7 @@ def choose_objects(example: Example, key_indices: Sequence[int], rng: np.random.
     return example.keep_objects(chosen, rng.choice(_N_CLASSES) if rng.random() < _GROUPED else len(chosen))
 
 
-def vary_features(example: Example, rng: np.random.Generator) -> Example:
+def vary_features(example: ClipExample, rng: np.random.Generator) -> ClipExample:
     """Imitate other models, and videos in which appearance says little."""
     kind, contrast = rng.choice(list(_VARIATIONS), p=list(_VARIATIONS.values())), rng.uniform(*_CONTRASTS)
     gain = 0 if rng.random() < _NO_EMBEDDING else rng.uniform(*_EMBEDDING_GAINS)

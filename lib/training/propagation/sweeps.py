@@ -15,15 +15,15 @@ from torch import Tensor, nn
 
 from lib.propagation.memory import EXIT_MARGIN, Memory, Reference
 from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, Regions, to_tensor
+from lib.propagation.region_tensors import Links, RegionTensors, to_tensor
 from lib.runtime.errors import RunError
 from lib.training.optimizers import build_optimizers
-from lib.training.propagation.examples import Example, choose_objects, vary_features
+from lib.training.propagation.examples import ClipExample, choose_objects, vary_features
 from lib.training.propagation.loss import TERM_WEIGHTS, compute_terms, soft_iou
 from lib.training.recipe import Recipe
 from lib.training.streams import train_on_streams
 
-_Described = TypeVar("_Described", Regions, Reference)
+_Described = TypeVar("_Described", RegionTensors, Reference)
 
 _N_SWEEPS = 40
 _RECIPE = Recipe(optimizer="muon", learning_rate=8e-3, warmup_share=0.03, batch_size=2)
@@ -51,7 +51,7 @@ _MAX_SEARCH_LABELS = 6  # In a crowd, appearance cannot identify an object.
 
 
 def train_propagator(
-    train: Sequence[Example], val: Sequence[Example], out: Path, *, n_steps: int, seed: int
+    train: Sequence[ClipExample], val: Sequence[ClipExample], out: Path, *, n_steps: int, seed: int
 ) -> None:
     """Train a new network on the CPU, and save it to the file `out`; see `train_on_streams`."""
     if not any(each.find_objects([0, -1]).size for each in train):
@@ -65,7 +65,7 @@ def train_propagator(
 
 
 @torch.no_grad()
-def validate(network: Propagator, examples: Sequence[Example]) -> float:
+def validate(network: Propagator, examples: Sequence[ClipExample]) -> float:
     """Return the IoU of the regions from the first mask, averaged in each clip first; 0 without objects."""
     scores = []
     for example in examples:
@@ -92,7 +92,7 @@ def _build_optimizers(network: Propagator, recipe: Recipe) -> list[torch.optim.O
 
 
 def _draw_losses(
-    network: Propagator, examples: Sequence[Example], rng: np.random.Generator
+    network: Propagator, examples: Sequence[ClipExample], rng: np.random.Generator
 ) -> Iterator[dict[str, Tensor]]:
     """Yield the loss terms of each step of random sweeps, without end."""
     while True:
@@ -123,12 +123,12 @@ def _draw_losses(
 
 def _sweep(
     network: Propagator,
-    example: Example,
+    example: ClipExample,
     indices: Sequence[int],
     labels: Tensor,
     memory: Memory,
     min_iou: float = 0,
-) -> Iterator[tuple[list[Tensor], Tensor, Regions]]:
+) -> Iterator[tuple[list[Tensor], Tensor, RegionTensors]]:
     """Yield the results, the ground truth and the regions of each frame after the first one.
 
     A label whose IoU falls below `min_iou` continues from the ground truth.
@@ -144,8 +144,8 @@ def _sweep(
 
 
 def _search_object(
-    network: Propagator, example: Example, indices: Sequence[int], rng: np.random.Generator
-) -> Iterator[tuple[list[Tensor], Tensor, Regions]]:
+    network: Propagator, example: ClipExample, indices: Sequence[int], rng: np.random.Generator
+) -> Iterator[tuple[list[Tensor], Tensor, RegionTensors]]:
     """Yield later steps of a sweep that has lost an object of its keyframe, as after an occlusion."""
     example = example.keep_objects(rng.integers(1, example.truths[0].shape[1], size=1), 1)
     keyframe, given = example.frames[indices[0]], F.normalize(example.truths[indices[0]], p=1)
@@ -167,7 +167,7 @@ def _hard_iou(probabilities: Tensor, truth: Tensor) -> Tensor:
 
 
 def _complete_stripes(
-    network: Propagator, frame: Regions, labels: Tensor, is_background: Tensor, rng: np.random.Generator
+    network: Propagator, frame: RegionTensors, labels: Tensor, is_background: Tensor, rng: np.random.Generator
 ) -> list[Tensor]:
     """Return the results for a keyframe, of which only some stripes are annotated."""
     waves = (frame.centers @ to_tensor(rng.normal(0, rng.choice(_STRIPE_FREQUENCIES), 2))).sin()
@@ -177,7 +177,12 @@ def _complete_stripes(
 
 
 def _step(
-    network: Propagator, frame: Regions, previous: Regions, links: Links, labels: Tensor, memory: Memory
+    network: Propagator,
+    frame: RegionTensors,
+    previous: RegionTensors,
+    links: Links,
+    labels: Tensor,
+    memory: Memory,
 ) -> list[Tensor]:
     """Run the network. Its projection changes during training, so that is applied only now."""
 
