@@ -1,7 +1,7 @@
 """Guess from their paths which masks belong to a video.
 
 The folders task_1 and task_2 may hold two videos or two objects, so the guess always causes a warning. It is
-frozen by the table in `tests/legacy/test_keyframe_layouts.py`.
+frozen by the table in `tests/propagation/test_keyframe_layouts.py`.
 """
 
 import logging

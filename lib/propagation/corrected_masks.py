@@ -1,7 +1,7 @@
 """Guess which annotations are corrected outputs, for commands without `--corrections`.
 
 Geometry cannot tell a trimmed mask from a part of an object, so the guess always causes a warning. It is
-frozen by the table in `tests/legacy/test_keyframe_layouts.py`.
+frozen by the table in `tests/propagation/test_keyframe_layouts.py`.
 """
 
 import logging
