@@ -17,7 +17,7 @@ import lib
 from lib import cli
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.davis import DAVISDataset
-from lib.training import Recipe, run_training
+from lib.training import Recipe, RunSettings
 from train_optflow_composite_model import RECIPES
 
 
@@ -37,19 +37,17 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
     start = lib.build_adapted_model(
         lib.load_model("fast"), **{name: getattr(flow_model, name) for name in names}
     )
-    return run_training(
-        start.model,
-        start.scales,
+    run = lib.build_run(
+        start,
+        lib.prepare_data(DAVISDataset(args.davis_root, args.davis_train_split), {}),
         recipe,
-        train_set=DAVISDataset(args.davis_root, args.davis_train_split),
+        RunSettings(out_dir=args.out_dir, n_workers=preset["nworkers"]),
+        torch.device("cpu"),
         still_images=lib.BSDSDataset(args.bsds_root, "train", "val"),
-        validation_sets={},
-        score="",
-        device=torch.device("cpu"),
-        merging=start.merging,
-        out_dir=args.out_dir,
-        n_workers=preset["nworkers"],
     )
+    lib.train(run)
+    lib.conclude(run, [])
+    return run
 
 
 def build_parser() -> argparse.ArgumentParser:

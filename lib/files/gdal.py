@@ -218,7 +218,7 @@ def _roles(file: "DatasetReader") -> tuple[list[int], list[int], int | None]:
 
 
 def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | None = None) -> StoredImage:
-    """Read grey or colours as `read_geotiff` does, and their opacity."""
+    """Read gray values or colors with their alpha channel, masked where there is no data."""
     check_bands(bands, file.count)
     data, colors, opacity = _roles(file)
     chosen = to_channels(bands) if bands else colors or data

@@ -1,54 +1,14 @@
-"""Read the bands of a GeoTIFF file, and write label maps for GIS software."""
+"""Write label maps as GeoTIFF files for GIS software."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from lib.files.gdal import (
-    PIXELS,
-    Georeference,
-    georeference_of,
-    import_rasterio,
-    open_raster,
-    read_colors,
-)
-from lib.files.images import read_header
+from lib.files.gdal import PIXELS, Georeference, import_rasterio
 from lib.files.marks import mark_of
-from lib.files.reading import Bands, turn
-from lib.files.values import read_bands
+from lib.runtime.moved_modules import forward_moved_names
 
-
-class GeoImage(NamedTuple):
-    """Bands of an image, and its place."""
-
-    pixels: np.ndarray  # (H, W, C), as stored; a masked array, which leaves out pixels without data
-    georeference: Georeference
-
-
-def read_geotiff(path: Path, *, bands: Bands | None = None) -> GeoImage:
-    """Read bands of a TIFF file and their place, for example for `Segmenter`, which leaves masked pixels out.
-
-    A pixel is masked if all bands that are read hold nodata, if one is not finite, or if the opacity or the
-    mask of the file is 0. Pixels are as stored, (H, W, 1 or 3): an EXIF orientation is ignored, as the
-    georeference does not know it.
-
-    `bands` are those of `read_image`; a chosen band of opacity is data, and masks nothing. By default, they
-    are the bands that the file names red, green and blue, the only band, or all of three. Raises `InputError`
-    if the file cannot be read or lacks a band, or must name more than three, or rasterio is missing.
-    """
-    with open_raster(path) as file:
-        picture = read_colors(file, bands)
-        pixels = picture.pixels[..., :-1] if picture.has_opacity else picture.pixels
-        return GeoImage(pixels, georeference_of(file))
-
-
-def read_each_band(path: Path) -> Iterator[tuple[int, np.ndarray]]:
-    """Yield the items of `read_bands`, in the stored orientation like the pixels of `read_geotiff`."""
-    orientation = read_header(Path(path))[1] or 1
-    for band, values in read_bands(path).items():
-        yield band, turn(values, {6: 8, 8: 6}.get(orientation, orientation))  # The others undo themselves.
+__getattr__ = forward_moved_names(__name__)
 
 
 def to_label_geotiff(

@@ -2,7 +2,7 @@
 
 import importlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
@@ -37,9 +37,23 @@ _MOVED = {
 # Names that went to another module than the rest of theirs.
 _SPLIT_OFF = {
     "contours": {"find_contours": "legacy.names"},
+    "files.geotiff": dict.fromkeys(["GeoImage", "read_each_band", "read_geotiff"], "legacy.geo"),
+    "outputs.geopackage": {"to_polygon_layer": "legacy.geo"},
+    "training": {"run_training": "legacy.training"},
     "merging": {"build_region_graph": "postprocessing.region_graph"},
 }
 _RENAMED = {"load_base_model": "load_model", "load_composite_model": "load_model"}
+
+
+def forward_moved_names(module: str) -> Callable[[str], Any]:
+    """Return a `__getattr__` for a module that still exists, which imports its former names on demand."""
+
+    def find(name: str) -> Any:
+        if home := _SPLIT_OFF[module.removeprefix(f"{_PACKAGE}.")].get(name):
+            return getattr(importlib.import_module(f"{_PACKAGE}.{home}"), name)
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    return find
 
 
 class _EarlierModules(MetaPathFinder, Loader):

@@ -88,7 +88,7 @@ def write_tiled_overlay(
 
 
 def write_tiled_polygons(result: TiledResult, project: Path | None, scheduler: Scheduler, to: Path) -> None:
-    """Write a GeoPackage as `to_polygon_layer` does. Each tile traces and measures its own superpixels."""
+    """Write a GeoPackage of the superpixels. Each tile traces and measures its own superpixels."""
     place, tasks = read_place(result.file), []
     for tile in filter(lambda tile: tile.n_spixels, result.tiles):
         region = widen(tile.window, 1, result.shape)  # The neighbors decide where an outline has corners.

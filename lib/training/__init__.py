@@ -1,5 +1,6 @@
 """Train a model: its recipe, and the run that follows it."""
 
-import lazy_loader
+from lib.runtime.moved_modules import forward_moved_names
+from lib.training.recipe import CountRange, Recipe, RunSettings
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)  # the run needs PyTorch
+__getattr__ = forward_moved_names(__name__)

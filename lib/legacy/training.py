@@ -1,0 +1,92 @@
+"""The single call with which programs for earlier versions train a model."""
+
+import copy
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.utils.data import Dataset
+
+from lib.checkpoints.weights import LoadedModel
+from lib.datasets.base import SegmentedImage
+from lib.plan import MergeSettings
+from lib.preprocessing.network_input import InputScales
+from lib.runtime.scalars import to_builtin
+from lib.training.baselines import choose_baselines
+from lib.training.conclusion import conclude
+from lib.training.data import TRAIN_SET, Datasets, prepare_data
+from lib.training.engine import train
+from lib.training.recipe import Recipe, RunSettings
+from lib.training.run import build_run
+from lib.training.state import VALIDATION_METRICS, Training
+from model import SuperpixelModel
+
+
+def run_training(
+    model: SuperpixelModel,
+    scales: InputScales,
+    recipe: Recipe,
+    settings: RunSettings | None = None,
+    *,
+    train_set: Dataset[SegmentedImage],
+    validation_sets: Datasets,
+    score: str,
+    device: torch.device,
+    merging: MergeSettings | None = None,
+    description: Mapping[str, Any] | None = None,
+    teacher: SuperpixelModel | None = None,
+    still_images: Any = None,
+    resume: Path | None = None,
+    reference: SuperpixelModel | None = None,
+    is_trained: bool = False,
+    **options: Any,
+) -> Training:
+    """Train a model on crops, validate it on whole images, and keep the best checkpoint.
+
+    This runs `prepare_data`, `build_run`, `train` and `conclude`, which describe most of the arguments.
+
+    Parameters
+    ----------
+    score : str
+        The validation set and the metric that select the best model, such as "bsds_val_asa".
+    reference : SuperpixelModel, optional
+        The model that training has to improve on. Default for a composite: its base model.
+    is_trained : bool
+        True for fine-tuning. The initial weights are then the default `reference`, and they remain the best
+        model unless training gains significantly. Leave it False for a new fusion network.
+    **options
+        Keywords such as `out_dir` or `overwrite` replace the fields of `settings`.
+    """
+    settings = RunSettings(**to_builtin({**vars(settings or RunSettings()), **options}))
+    recipe = replace(recipe, **to_builtin(vars(recipe)))
+    scores = {f"{name}_{metric}": (name, metric) for name in validation_sets for metric in VALIDATION_METRICS}
+    if (validation_sets and score not in scores) or TRAIN_SET in validation_sets:
+        raise ValueError(
+            f"score must be one of {', '.join(scores)}, and no validation set may be named train; got "
+            f"{score!r}"
+        )
+    scored_name, metric = scores.get(score, ("", ""))
+    if model.inputs.n_channels and not is_trained:
+        baselines = choose_baselines(model, base=reference)
+    else:
+        initial = reference or (copy.deepcopy(model) if is_trained else None)
+        baselines = choose_baselines(model, initial)[:1]  # `reference` is a single model.
+
+    run = build_run(
+        LoadedModel(model, scales, merging=merging or MergeSettings()),
+        prepare_data(train_set, validation_sets, scored_name=scored_name, resume=resume),
+        recipe,
+        settings,
+        device,
+        metric=metric,
+        teacher=teacher,
+        still_images=still_images,
+        validates_start=is_trained,
+        resume=resume,
+        description=description,
+    )
+    train(run)
+    conclude(run, baselines)
+    return run
