@@ -14,7 +14,7 @@ from scipy.sparse.csgraph import dijkstra
 from scipy.spatial.distance import cdist
 from torch import Tensor
 
-from lib.interactive.regions import EMBEDDING_KINDS, LEVELS, Regions
+from lib.interactive.regions import EMBEDDING_KINDS, LEVELS, ClickRegions
 
 N_REGION_CUES, N_EDGE_CUES, N_PAIR_CUES, N_CLICK_CUES = 10, 7, 8, 53
 _N_SPIXELS = 96  # one of the `LEVELS`
@@ -38,7 +38,7 @@ class Click(NamedTuple):
 class ClickCues:
     """The cues of an image as float32 tensors, and methods that describe the clicks on it."""
 
-    def __init__(self, regions: Regions) -> None:
+    def __init__(self, regions: ClickRegions) -> None:
         self.regions = regions
         self._has_embedding = regions.embedding_kind is not None
         self._areas = regions.sizes / regions.sizes.sum()

@@ -32,7 +32,7 @@ _CONTEXT_STRIDES = (4, 8, 16)
 _MIDDLE_GRAY = 50  # lightness in CIELAB
 
 
-class Regions(NamedTuple):
+class ClickRegions(NamedTuple):
     """The fine regions of an image. Lengths are fractions of `side`, so they apply at any resolution."""
 
     leaves: np.ndarray  # (H, W): the region of each pixel; -1 outside the mask
@@ -76,7 +76,7 @@ class Regions(NamedTuple):
         return dijkstra(self.to_sparse(steps * is_gap[self.edges].mean(axis=0)), indices=start, limit=limit)
 
 
-def describe_regions(graph: RegionGraph, image_rgb: np.ndarray) -> Regions:
+def describe_regions(graph: RegionGraph, image_rgb: np.ndarray) -> ClickRegions:
     """Describe the regions of a graph, given its image (H, W, 3), uint8."""
     leaves, n_regions, side = graph.leaves, len(graph.sizes), math.sqrt(graph.sizes.sum())
     bins = leaves.ravel().astype(np.intp) - OUTSIDE
@@ -89,7 +89,7 @@ def describe_regions(graph: RegionGraph, image_rgb: np.ndarray) -> Regions:
     tree = merge_graph(graph._replace(focus=None))
     counts = np.clip(LEVELS, tree.n_pieces, n_regions)
     embedding, embedding_kind = _find_embedding(graph)
-    return Regions(
+    return ClickRegions(
         leaves=leaves,
         sizes=graph.sizes,
         centers=(centers / side).astype(np.float32),

@@ -13,7 +13,7 @@ from scipy.ndimage import binary_dilation, label
 from skimage.draw import disk
 
 from lib.interactive.cues import Click
-from lib.interactive.regions import Regions
+from lib.interactive.regions import ClickRegions
 from lib.postprocessing.connectivity import OUTSIDE
 
 # With flow, a click reaches across an occlusion of this width. Wider ones would join objects that move alike.
@@ -25,7 +25,7 @@ _MIN_OBJECT_PIXELS = 64  # A first click on a smaller detail, such as a nostril,
 
 
 def change_regions(
-    regions: Regions, mask: np.ndarray, click: Click, logits: np.ndarray, *, connected: bool = True
+    regions: ClickRegions, mask: np.ndarray, click: Click, logits: np.ndarray, *, connected: bool = True
 ) -> np.ndarray:
     """Return the mask (H, W) after a click, given the logits (R,) of the network.
 
@@ -46,14 +46,14 @@ def change_regions(
     return mask | changed if click.is_positive else mask & ~changed
 
 
-def hits_detail(regions: Regions, image_rgb: np.ndarray, mask: np.ndarray, click: Click) -> bool:
+def hits_detail(regions: ClickRegions, image_rgb: np.ndarray, mask: np.ndarray, click: Click) -> bool:
     """Return True if a click means only a detail, and not the regions around it."""
     detail, fraction = _find_detail(regions, image_rgb, click.point)
     return fraction < _DETAIL_FRACTION and (len(detail) >= _MIN_OBJECT_PIXELS or bool(mask.any()))
 
 
 def set_details(
-    regions: Regions, image_rgb: np.ndarray, mask: np.ndarray, clicks: Sequence[Click]
+    regions: ClickRegions, image_rgb: np.ndarray, mask: np.ndarray, clicks: Sequence[Click]
 ) -> np.ndarray:
     """Return a copy of a mask, in which each click that disagrees with it has set its detail."""
     mask = mask.copy()
@@ -78,7 +78,7 @@ def drop_fragments(mask: np.ndarray, removed: np.ndarray, clicks: Sequence[Click
 
 
 def _find_detail(
-    regions: Regions, image_rgb: np.ndarray, point: tuple[int, int], gap: float = math.inf
+    regions: ClickRegions, image_rgb: np.ndarray, point: tuple[int, int], gap: float = math.inf
 ) -> tuple[np.ndarray, float]:
     """Return the flat indices of similar colors in a disk around a point, and their fraction of it.
 

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.propagation.region_tensors import RegionTensors
+from lib.propagation.region_tensors import Regions
 
 # A sample has a fraction of the regions of its frame, but at least these numbers in all and for each label.
 # The time of matching grows with the samples.
@@ -23,7 +23,7 @@ EXIT_MARGIN = 2  # radii; an object nearer to the border may have left
 
 
 class Reference(NamedTuple):
-    """A sample of N regions with their labels. For the other fields, see `RegionTensors`."""
+    """A sample of N regions with their labels. For the other fields, see `Regions`."""
 
     context: Tensor
     color: Tensor
@@ -57,7 +57,7 @@ class Memory:
 
     Parameters
     ----------
-    keyframes : sequence of (RegionTensors, Tensor)
+    keyframes : sequence of (Regions, Tensor)
         Annotated frames with their labels (R, C). The sweep starts at the first one. Regions without an
         annotation have only zeros.
     is_background : Tensor, shape (C,), bool
@@ -67,7 +67,7 @@ class Memory:
     """
 
     def __init__(
-        self, keyframes: Sequence[tuple[RegionTensors, Tensor]], is_background: Tensor, interval: int = 4
+        self, keyframes: Sequence[tuple[Regions, Tensor]], is_background: Tensor, interval: int = 4
     ) -> None:
         self._annotated = _join(sample_regions(*each, _KEYFRAME_FACTOR) for each in keyframes)
         self._recent = deque([sample_regions(*keyframes[0], _RECENT_FACTOR)], maxlen=_N_RECENT)
@@ -75,7 +75,7 @@ class Memory:
         self._is_background, self._interval, self._n_steps = is_background, interval, 0
         self._moments = _sum_moments(*keyframes[0])
 
-    def add(self, regions: RegionTensors, probabilities: Tensor) -> None:
+    def add(self, regions: Regions, probabilities: Tensor) -> None:
         """Take note of the result of a step."""
         moments = _sum_moments(regions, probabilities)
         # A label replaces its last sighting only as far as it is visible, so a remnant hardly moves it.
@@ -84,7 +84,7 @@ class Memory:
         if self._n_steps % self._interval == 0:
             self.keep(regions, probabilities)
 
-    def keep(self, regions: RegionTensors, probabilities: Tensor) -> None:
+    def keep(self, regions: Regions, probabilities: Tensor) -> None:
         """Keep a sample of a frame among the recent ones, of which the oldest is dropped."""
         self._recent.append(sample_regions(regions, probabilities, _RECENT_FACTOR))
 
@@ -107,7 +107,7 @@ class Memory:
         return References(self._annotated, _join(self._recent), self._areas, self._is_background, last_seen)
 
 
-def sample_regions(regions: RegionTensors, probabilities: Tensor, factor: float = 1.0) -> Reference:
+def sample_regions(regions: Regions, probabilities: Tensor, factor: float = 1.0) -> Reference:
     """Sample the labeled regions of a frame. A label gets more of them with the square root of its size."""
     (n_regions, n_labels), values = probabilities.shape, probabilities.numpy()
     labeled, labels = np.flatnonzero(values.any(axis=1)), values.argmax(axis=1)
@@ -130,7 +130,7 @@ def sample_regions(regions: RegionTensors, probabilities: Tensor, factor: float 
     return Reference._make([*(each.index_select(0, kept) for each in fields), sampled])
 
 
-def _sum_moments(regions: RegionTensors, probabilities: Tensor) -> Tensor:
+def _sum_moments(regions: Regions, probabilities: Tensor) -> Tensor:
     """Sum 1, y, x, the squared position and the margin over the pixels that each label has won, (5, C)."""
     y, x = regions.centers.T
     squares = y**2 + x**2 + regions.sizes / (2 * torch.pi)  # Each region counts as a disk.

@@ -16,7 +16,7 @@ from lib.checkpoints.weights import check_finite, read_checkpoint
 from lib.networks.detector import ContourNetwork
 from lib.networks.on_regions import mlp
 from lib.propagation.memory import Reference, References, Sightings, sample_regions
-from lib.propagation.region_tensors import Links, RegionTensors
+from lib.propagation.region_tensors import Links, Regions
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
 from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
@@ -77,18 +77,13 @@ class Propagator(nn.Module):
         nn.init.zeros_(self.output.weight)  # An untrained network returns the prior.
 
     def forward(
-        self,
-        frame: RegionTensors,
-        previous: RegionTensors,
-        links: Links,
-        probabilities: Tensor,
-        references: References,
+        self, frame: Regions, previous: Regions, links: Links, probabilities: Tensor, references: References
     ) -> list[Tensor]:
         """Carry the labels of the previous frame to this one.
 
         Parameters
         ----------
-        frame, previous : RegionTensors
+        frame, previous : Regions
             Both frames. Here and in `references`, the context has passed `project`.
         links : Links
             The pixels that their regions share.
@@ -119,7 +114,7 @@ class Propagator(nn.Module):
         return [_to_all_labels(each, candidates, len(objects.areas)) for each in beliefs]
 
     def _follow_flow(
-        self, frame: RegionTensors, previous: RegionTensors, links: Links, probabilities: Tensor
+        self, frame: Regions, previous: Regions, links: Links, probabilities: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return the labels that each kind of overlap brings, (3, C, R), and its support, (R, 3)."""
         targets, sources = links.pairs
@@ -131,9 +126,7 @@ class Propagator(nn.Module):
         support = carried.sum(dim=1, keepdim=True)
         return carried / (support + 0.05), support[:, 0].T.clamp(max=2) - 1
 
-    def _match(
-        self, frame: RegionTensors, previous: Reference, references: References
-    ) -> tuple[Tensor, Tensor]:
+    def _match(self, frame: Regions, previous: Reference, references: References) -> tuple[Tensor, Tensor]:
         """Return the labels of similar regions, (4, C, R), and the distance of the best match, (R, 4)."""
         groups = references.annotated, references.recent, previous, previous
         reaches = frame.diagonal, frame.diagonal, _REACH * frame.width, _REACH * frame.width
@@ -149,7 +142,7 @@ class Propagator(nn.Module):
         labels, distances = zip(*results, strict=True)
         return torch.stack(labels), torch.stack(distances, dim=1).log1p() - 1.5
 
-    def _weigh_edges(self, frame: RegionTensors) -> Tensor:
+    def _weigh_edges(self, frame: Regions) -> Tensor:
         """Return how much a region heeds its neighbor in each round, for both directions of the edges."""
         differences = _compare_regions(frame, frame, frame.edges)
         differences = torch.cat([differences, differences[:, [0, 1, 2, 3, 5, 4]]])  # The sizes swap.
@@ -186,10 +179,10 @@ def load_propagator(path: Path | str | None = None) -> Propagator:
     return network.requires_grad_(False)
 
 
-def _compare_regions(one: RegionTensors, other: RegionTensors, pairs: Tensor) -> Tensor:
+def _compare_regions(one: Regions, other: Regions, pairs: Tensor) -> Tensor:
     """Return four differences between the regions of each pair, and their two sizes, (N, 6)."""
 
-    def stack(regions: RegionTensors) -> Tensor:
+    def stack(regions: Regions) -> Tensor:
         context = regions.context[:, :_N_COMPARED_CONTEXT].detach()
         return torch.cat([regions.color, regions.embedding, context, 2 * regions.incoming / one.width], dim=1)
 
@@ -221,7 +214,7 @@ def _select_candidates(cues: Tensor) -> tuple[Tensor, Tensor]:
     return candidates, (prior + 0.01).log()
 
 
-def _measure_objects(regions: RegionTensors, probabilities: Tensor) -> _Objects:
+def _measure_objects(regions: Regions, probabilities: Tensor) -> _Objects:
     values = regions.centers, regions.centers.square(), regions.outgoing
     centers, squares, motion = _average_labels(regions, probabilities, *values)
     radii = (squares - centers.square()).sum(dim=1).clamp(min=regions.width**2 / 10).sqrt()
@@ -229,7 +222,7 @@ def _measure_objects(regions: RegionTensors, probabilities: Tensor) -> _Objects:
 
 
 def _describe_cues(
-    frame: RegionTensors,
+    frame: Regions,
     cues: Tensor,
     quality: Tensor,
     candidates: Tensor,
@@ -255,7 +248,7 @@ def _describe_cues(
 
 
 def _compare_with_sightings(
-    frame: RegionTensors, candidates: Tensor, objects: _Objects, last_seen: Sightings
+    frame: Regions, candidates: Tensor, objects: _Objects, last_seen: Sightings
 ) -> Tensor:
     """Describe where each candidate was last seen, and if it or the region is at the border, (K, R, 4)."""
     offsets = _measure_offsets(frame, last_seen.centers, last_seen.radii, candidates)
@@ -266,7 +259,7 @@ def _compare_with_sightings(
     return torch.stack([offsets, *(2 * each for each in degrees)], dim=2)
 
 
-def _link_candidates(frame: RegionTensors, candidates: Tensor) -> Tensor:
+def _link_candidates(frame: Regions, candidates: Tensor) -> Tensor:
     """Connect equal candidates of adjacent regions: flat indices of target and source, and of the edge."""
     n_regions, n_edges = len(frame.sizes), frame.edges.shape[1]
     first, second = (candidates.index_select(1, ends) for ends in frame.edges)
@@ -280,7 +273,7 @@ def _link_candidates(frame: RegionTensors, candidates: Tensor) -> Tensor:
     )
 
 
-def _diffuse(beliefs: Tensor, affinities: Tensor, frame: RegionTensors, edges: Tensor) -> Tensor:
+def _diffuse(beliefs: Tensor, affinities: Tensor, frame: Regions, edges: Tensor) -> Tensor:
     """Spread the probabilities (K, R) over the graph. Describe them before, near and far, (K, R, 7)."""
     targets, sources, edge_idx = edges
     totals = torch.full_like(frame.sizes, _RETENTION).index_add(0, frame.edges.flatten(), affinities)
@@ -294,7 +287,7 @@ def _diffuse(beliefs: Tensor, affinities: Tensor, frame: RegionTensors, edges: T
 
 
 def _compare_with_objects(
-    frame: RegionTensors, beliefs: Tensor, candidates: Tensor, objects: _Objects, references: References
+    frame: Regions, beliefs: Tensor, candidates: Tensor, objects: _Objects, references: References
 ) -> Tensor:
     """Return how far a region is from the mean of each candidate, and how that has grown, (K, R, 6)."""
     probabilities = _to_all_labels(beliefs, candidates, len(objects.areas))
@@ -310,7 +303,7 @@ def _compare_with_objects(
     return torch.stack([*distances, offsets, *(each.tanh().take(candidates) for each in growth)], dim=2)
 
 
-def _measure_offsets(frame: RegionTensors, centers: Tensor, radii: Tensor, candidates: Tensor) -> Tensor:
+def _measure_offsets(frame: Regions, centers: Tensor, radii: Tensor, candidates: Tensor) -> Tensor:
     """Return the logarithm of the distance from a region to each candidate, in its radii, (K, R)."""
     return (
         _squared_distances(frame.centers, centers, candidates) / radii.take(candidates) ** 2 + 0.1
@@ -328,7 +321,7 @@ def _to_all_labels(beliefs: Tensor, candidates: Tensor, n_labels: int) -> Tensor
     return beliefs.new_zeros(beliefs.shape[1], n_labels).scatter_(1, candidates.T, beliefs.T)
 
 
-def _average_labels(regions: RegionTensors, probabilities: Tensor, *values: Tensor) -> list[Tensor]:
+def _average_labels(regions: Regions, probabilities: Tensor, *values: Tensor) -> list[Tensor]:
     """Average values (R, D) over the pixels of each label, (C, D). An absent label gets the overall mean."""
     weights = (probabilities * regions.sizes[:, None] + 1e-6).T.contiguous()
     weights /= weights.sum(dim=1, keepdim=True)
@@ -344,6 +337,6 @@ def _squared_norms(vectors: Tensor) -> Tensor:
     return vectors.square() @ vectors.new_ones(vectors.shape[1])  # For few columns, `sum` is slower.
 
 
-def _log_width(areas: Tensor, frame: RegionTensors) -> Tensor:
+def _log_width(areas: Tensor, frame: Regions) -> Tensor:
     """Return the logarithm of the width of areas, which is 1 for a typical region of a frame."""
     return (areas / frame.width**2).log() / 2 + 1

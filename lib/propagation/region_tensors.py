@@ -17,7 +17,7 @@ from lib.video.tracks import count_overlaps
 _COLOR_WEIGHT = 0.1  # Different objects are then about 1 apart, as in the embedding.
 
 
-class RegionTensors(NamedTuple):
+class Regions(NamedTuple):
     """The regions of a frame, on the CPU."""
 
     sizes: Tensor  # (R,), pixels
@@ -81,7 +81,7 @@ class Links(NamedTuple):
         return cls(torch.from_numpy(np.array([rows, cols], np.int64)), to_tensor(overlaps))
 
     @classmethod
-    def to_itself(cls, regions: RegionTensors) -> Self:
+    def to_itself(cls, regions: Regions) -> Self:
         """Return the links of each region of a frame to itself."""
         indices = torch.arange(len(regions.sizes), device=regions.sizes.device)
         return cls(indices.expand(2, -1), regions.sizes[:, None].expand(-1, 3))

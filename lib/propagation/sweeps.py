@@ -15,7 +15,7 @@ from scipy.sparse import csr_array
 from lib.propagation.keyframes import Keyframes
 from lib.propagation.memory import Memory
 from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, RegionTensors, to_tensor
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.device import network_inference
 from lib.runtime.signals import stop_flag
 from lib.video.regions import FrameRegions, average_maps, count_embedding
@@ -115,12 +115,7 @@ class Sweeper:
 
     @network_inference()
     def _step(
-        self,
-        regions: RegionTensors,
-        previous: RegionTensors,
-        links: Links,
-        probabilities: np.ndarray,
-        memory: Memory,
+        self, regions: Regions, previous: Regions, links: Links, probabilities: np.ndarray, memory: Memory
     ) -> np.ndarray:
         return self._network(regions, previous, links, to_tensor(probabilities), memory.references())[
             -1
@@ -149,8 +144,8 @@ class Sweeper:
                 memory.keep(regions, fractions)
         return memory
 
-    def _regions(self, idx: int, direction: int) -> RegionTensors:
-        regions = RegionTensors.from_frame(self._frames[idx], self._n_embedding)
+    def _regions(self, idx: int, direction: int) -> Regions:
+        regions = Regions.from_frame(self._frames[idx], self._n_embedding)
         return regions if direction > 0 else regions.reverse()
 
     def _links(self, before: int, idx: int) -> Links:

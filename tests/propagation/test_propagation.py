@@ -11,7 +11,7 @@ from benchmarks.benchmark_identities import MAX_STRAY, draw_clip
 from lib.networks.detector import ContourNetwork
 from lib.propagation.masks import measure_labels
 from lib.propagation.memory import Memory
-from lib.propagation.region_tensors import Links, RegionTensors, to_tensor
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.video.linking import LinkedVideo, default_flow
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_channels, accept_video
@@ -119,7 +119,7 @@ def test_one_step_carries_labels_along_the_links():
     frames, labels = move_disks([[(26, 20), (38, 76)], [(26, 76), (38, 20)]], (64, 96))
     flow = np.float32([[0, 0], [56, 12], [-56, 12]])[labels]
     linked = link(frames, (flow[:1], -flow[1:]))
-    previous, frame = (RegionTensors.from_frame(each, count_embedding(linked)) for each in linked)
+    previous, frame = (Regions.from_frame(each, count_embedding(linked)) for each in linked)
     hidden = "centers", "color", "embedding", "context", "incoming", "outgoing"
     previous, frame = (
         each._replace(**{name: 0 * getattr(each, name) for name in hidden}) for each in (previous, frame)

@@ -12,7 +12,7 @@ import numpy as np
 from tqdm import tqdm
 
 from lib.datasets.base import FileDataset, SegmentedImage
-from lib.interactive.regions import Regions, describe_regions
+from lib.interactive.regions import ClickRegions, describe_regions
 from lib.preprocessing.image import Neighbors
 from lib.runtime.defaults import HOLD_OUT_EVERY
 from lib.runtime.errors import RunError
@@ -44,7 +44,7 @@ class ClickExample(NamedTuple):
     """The regions of a scene, with its ground truth."""
 
     kind: str  # of the scene
-    regions: Regions
+    regions: ClickRegions
     labels: np.ndarray  # (H, W)
     odds: np.ndarray  # (n_labels,): the relative frequency with which each label is clicked
     propagated: np.ndarray | None  # (H, W): the labels as they were propagated from another frame
@@ -111,7 +111,7 @@ def _generate_scenes(
 
 
 @_without_warnings()
-def _segment(scene: SegmentedImage, rng: np.random.Generator) -> Regions:
+def _segment(scene: SegmentedImage, rng: np.random.Generator) -> ClickRegions:
     """Segment a scene with a random model, into a random number of superpixels."""
     inputs, weight = scene.channel_inputs, None
     if scene.n_vector_channels:

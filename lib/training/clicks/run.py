@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lib.interactive.cues import ClickCues, to_tensor
 from lib.interactive.network import ClickNetwork
-from lib.interactive.regions import Regions
+from lib.interactive.regions import ClickRegions
 from lib.training.clicks.episodes import Episode
 from lib.training.clicks.examples import ClickExample
 from lib.training.optimizers import build_optimizers
@@ -118,7 +118,7 @@ def _compute_terms(logits: Tensor, episodes: Sequence[Episode], cues: ClickCues)
     return {name: (torch.tensor(_OUTPUT_WEIGHTS) @ term).mean() for name, term in terms.items()}
 
 
-def _imitate_adapted_model(example: ClickExample, rng: np.random.Generator) -> Regions:
+def _imitate_adapted_model(example: ClickExample, rng: np.random.Generator) -> ClickRegions:
     """Return regions whose embedding separates the objects from the background, and less from each other."""
     regions = example.regions
     objects = rng.normal(0, rng.choice(_SPREADS), (len(example.odds), _N_EMBEDDING))

@@ -15,7 +15,7 @@ from tqdm import trange
 from lib.datasets.base import FileDataset
 from lib.propagation.masks import measure_labels
 from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, RegionTensors, to_tensor
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.notices import hides_progress
 from lib.segmenter import Segmenter
 from lib.training.scenes.propagation_clips import ClipGenerator
@@ -47,12 +47,12 @@ _DISTORTION, _FRAME_DISTORTION = 0.4, 0.12
 class ClipExample(NamedTuple):
     """The graph of a clip of T frames, with its ground truth."""
 
-    frames: list[RegionTensors]  # with all channels of the context, in float16
+    frames: list[Regions]  # with all channels of the context, in float16
     links: list[Links]  # T - 1
     truths: list[Tensor]  # each (R, C): the pixels of each label in each region, at full resolution
     n_static: int  # see `Clip`
 
-    def steps(self, indices: Sequence[int]) -> Iterator[tuple[RegionTensors, RegionTensors, Links, Tensor]]:
+    def steps(self, indices: Sequence[int]) -> Iterator[tuple[Regions, Regions, Links, Tensor]]:
         """Yield the frame, the previous frame, their links and the ground truth for each step of a sweep."""
         for before, idx in pairwise(indices):
             frame, previous, links = self.frames[idx], self.frames[before], self.links[min(before, idx)]
@@ -96,7 +96,7 @@ def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> ClipEx
     )
     example, n_labels = ClipExample([], [], [], clip.n_static), int(np.max(clip.labels)) + 1
     for frame, labels in zip(linked.frames, clip.labels, strict=True):
-        regions = RegionTensors.from_frame(frame, count_embedding(linked.frames))
+        regions = Regions.from_frame(frame, count_embedding(linked.frames))
         example.frames.append(regions._replace(context=regions.context.half()))
         fractions = to_tensor(measure_labels(frame, labels.astype(int), n_labels).toarray())
         example.truths.append(frame.factor**2 * regions.sizes[:, None] * fractions)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from lib.propagation.region_tensors import RegionTensors
+from lib.propagation.region_tensors import Regions
 
 TERM_WEIGHTS = {"iou": 1.0, "cross_entropy": 0.5, "strays": 0.07, "outlines": 0.15}
 _ROUND_WEIGHTS = (0.2, 0.2, 0.3, 1.0)  # of the results before and after each round of refinement
@@ -15,7 +15,7 @@ _MIN_AREA, _MIN_EDGES = 500, 50  # They are added to denominators, because a fra
 _STRAY_RADII = 3  # Beyond this distance from the center of an object, its label has jumped.
 
 
-def compute_terms(results: Sequence[Tensor], truth: Tensor, frame: RegionTensors) -> dict[str, Tensor]:
+def compute_terms(results: Sequence[Tensor], truth: Tensor, frame: Regions) -> dict[str, Tensor]:
     """Return the terms of `TERM_WEIGHTS`, for the results of all rounds and true pixel counts, all (R, C)."""
     rounds, weights = torch.stack(list(results)), truth.new_tensor(_ROUND_WEIGHTS)
     return {
@@ -38,7 +38,7 @@ def _cross_entropy(rounds: Tensor, truth: Tensor) -> Tensor:
     return -(truth * (rounds + _MIN_PROBABILITY).log()).sum(dim=(1, 2)) / area
 
 
-def _measure_strays(rounds: Tensor, truth: Tensor, frame: RegionTensors) -> Tensor:
+def _measure_strays(rounds: Tensor, truth: Tensor, frame: Regions) -> Tensor:
     """Return the logarithm of the area that a label takes far from its object, or while that is absent.
 
     The IoU hardly notices the first few pixels, but later steps spread them over a whole object.
@@ -51,7 +51,7 @@ def _measure_strays(rounds: Tensor, truth: Tensor, frame: RegionTensors) -> Tens
     return (truth.sum(dim=1) @ (rounds * is_stray) / _SMOOTHING).log1p()[:, 1:].mean(dim=1)
 
 
-def _measure_false_outlines(probabilities: Tensor, truth: Tensor, frame: RegionTensors) -> Tensor:
+def _measure_false_outlines(probabilities: Tensor, truth: Tensor, frame: Regions) -> Tensor:
     """Return how much the labels change within the true segments, relative to the true outlines."""
     is_inner = torch.eq(*truth.argmax(dim=1)[frame.edges])
     first, second = (probabilities.index_select(0, ends) for ends in frame.edges[:, is_inner])

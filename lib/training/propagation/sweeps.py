@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from lib.propagation.memory import EXIT_MARGIN, Memory, Reference
 from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, RegionTensors, to_tensor
+from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.errors import RunError
 from lib.training.optimizers import build_optimizers
 from lib.training.propagation.examples import ClipExample, choose_objects, vary_features
@@ -23,7 +23,7 @@ from lib.training.propagation.loss import TERM_WEIGHTS, compute_terms, soft_iou
 from lib.training.recipe import Recipe
 from lib.training.streams import train_on_streams
 
-_Described = TypeVar("_Described", RegionTensors, Reference)
+_Described = TypeVar("_Described", Regions, Reference)
 
 _N_SWEEPS = 40
 _RECIPE = Recipe(optimizer="muon", learning_rate=8e-3, warmup_share=0.03, batch_size=2)
@@ -128,7 +128,7 @@ def _sweep(
     labels: Tensor,
     memory: Memory,
     min_iou: float = 0,
-) -> Iterator[tuple[list[Tensor], Tensor, RegionTensors]]:
+) -> Iterator[tuple[list[Tensor], Tensor, Regions]]:
     """Yield the results, the ground truth and the regions of each frame after the first one.
 
     A label whose IoU falls below `min_iou` continues from the ground truth.
@@ -145,7 +145,7 @@ def _sweep(
 
 def _search_object(
     network: Propagator, example: ClipExample, indices: Sequence[int], rng: np.random.Generator
-) -> Iterator[tuple[list[Tensor], Tensor, RegionTensors]]:
+) -> Iterator[tuple[list[Tensor], Tensor, Regions]]:
     """Yield later steps of a sweep that has lost an object of its keyframe, as after an occlusion."""
     example = example.keep_objects(rng.integers(1, example.truths[0].shape[1], size=1), 1)
     keyframe, given = example.frames[indices[0]], F.normalize(example.truths[indices[0]], p=1)
@@ -167,7 +167,7 @@ def _hard_iou(probabilities: Tensor, truth: Tensor) -> Tensor:
 
 
 def _complete_stripes(
-    network: Propagator, frame: RegionTensors, labels: Tensor, is_background: Tensor, rng: np.random.Generator
+    network: Propagator, frame: Regions, labels: Tensor, is_background: Tensor, rng: np.random.Generator
 ) -> list[Tensor]:
     """Return the results for a keyframe, of which only some stripes are annotated."""
     waves = (frame.centers @ to_tensor(rng.normal(0, rng.choice(_STRIPE_FREQUENCIES), 2))).sin()
@@ -177,12 +177,7 @@ def _complete_stripes(
 
 
 def _step(
-    network: Propagator,
-    frame: RegionTensors,
-    previous: RegionTensors,
-    links: Links,
-    labels: Tensor,
-    memory: Memory,
+    network: Propagator, frame: Regions, previous: Regions, links: Links, labels: Tensor, memory: Memory
 ) -> list[Tensor]:
     """Run the network. Its projection changes during training, so that is applied only now."""
 
