@@ -46,18 +46,10 @@ def run_training(
     """Train a model on crops, validate it on whole images, and keep the best checkpoint.
 
     This runs `prepare_data`, `build_run`, `train` and `conclude`, which describe most of the arguments.
+    `score` selects the best model, as in "bsds_val_asa", and `options` replace fields of `settings`.
 
-    Parameters
-    ----------
-    score : str
-        The validation set and the metric that select the best model, such as "bsds_val_asa".
-    reference : SuperpixelModel, optional
-        The model that training has to improve on. Default for a composite: its base model.
-    is_trained : bool
-        True for fine-tuning. The initial weights are then the default `reference`, and they remain the best
-        model unless training gains significantly. Leave it False for a new fusion network.
-    **options
-        Keywords such as `out_dir` or `overwrite` replace the fields of `settings`.
+    Training has to improve on `reference`, which for a composite defaults to its base model. If the model
+    `is_trained`, its initial weights are the default, and stay the best ones without a significant gain.
     """
     settings = RunSettings(**to_builtin({**vars(settings or RunSettings()), **options}))
     recipe = replace(recipe, **to_builtin(vars(recipe)))
