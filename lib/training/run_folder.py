@@ -70,6 +70,7 @@ class RunFolder:
             from torch.utils.tensorboard import SummaryWriter
 
             self._tensorboard = SummaryWriter(str(folder / "tensorboard"), purge_step=step + 1)
+            self._tensorboard.flush()  # Otherwise, its thread could write after the folder is gone.
 
     def log(self, step: int, figures: Mapping[str, float]) -> None:
         """Add a line to the log, and its figures to TensorBoard; a validation redraws the curves."""
