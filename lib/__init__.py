@@ -9,10 +9,7 @@
 4. `hierarchy.py` merges, refines and upsamples them, with the operations in `postprocessing/`.
 5. `superpixels.py` holds the result, and `interactive/` selects objects in it by clicks.
 
-`video/` extends these steps to videos, with tracking, the video graph, supervoxels and mask propagation.
-`layer.py` offers the trainable part of these steps as a module for other networks.
-`build_models.py` builds each kind of model from the parts in `networks/`, and `losses.py` has the losses.
-`legacy/` serves earlier checkpoints. The other packages handle files, training, evaluation and options.
+CONTRIBUTING.md has a map of the other packages.
 `runtime/importing.py` makes all of them modules of `ssn_superpixels`.
 `lib.load_model`, and the other names in `__init__.pyi`, are loaded when they are first used.
 """

@@ -187,8 +187,7 @@ def _rebuild(path: Path | str) -> LoadedModel:
         raise InputError(
             f"{path} does not match the architecture in model.py; {advice} ({reason})"
         ) from error
-    resolve_inputs(model, scales)
-    model = model.eval().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    model = resolve_inputs(model, scales).eval().to(memory_format=torch.channels_last)
     return LoadedModel(model, scales, checkpoint.get("base_sha256"), merging)
 
 

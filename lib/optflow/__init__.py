@@ -1,4 +1,4 @@
-"""Optical flow: estimation, flow files, consistency checks, and the lookup of an image's flow."""
+"""Optical flow: estimation, flow files, consistency checks, and the window of a frame's neighbors."""
 
 import lazy_loader
 

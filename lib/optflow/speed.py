@@ -48,7 +48,7 @@ def measure_speed(image_rgb: np.ndarray, neighbor_rgb: np.ndarray, flow: np.ndar
     relative = remove_camera_motion(flow)
 
     def find_details(frame: np.ndarray) -> np.ndarray:  # This removes most noise, and changes of exposure.
-        gray = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY).astype(np.float32)
+        gray: np.ndarray = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY).astype(np.float32)
         gray = cv2.GaussianBlur(gray, (0, 0), step)[::step, ::step]
         return gray - cv2.blur(gray, _WINDOW)
 

@@ -1,5 +1,6 @@
 """Build the scaled input channels of the networks, following Jampani et al., ECCV 2018."""
 
+import copy
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -36,10 +37,12 @@ class InputScales(NamedTuple):
     extra_missing: float | None = None  # value that marks a missing measurement, in addition to NaN
 
 
-def resolve_inputs(model: nn.Module, scales: InputScales) -> None:
-    """Mark four named or standardized channels as scalar. Earlier files and programs omit `takes_flow`."""
+def resolve_inputs(model: nn.Module, scales: InputScales) -> nn.Module:
+    """Return a model whose named or standardized channels are scalar, even if `takes_flow` was omitted."""
     if model.inputs.is_flow and (scales.extra_mean is not None or scales.extra_name is not None):
+        model = copy.copy(model)  # It shares the weights of the caller's model.
         model.takes_flow = False
+    return model
 
 
 def check_channel_count(model: nn.Module, n_given: int) -> None:
