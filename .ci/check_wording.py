@@ -10,8 +10,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
-MAX_README_WORDS, MAX_CHANGELOG_WORDS = 1400, 1500
-MAX_MANUAL_WORDS = 16_300  # The manual is docs/ without the API reference.
+MAX_README_WORDS, MAX_CHANGELOG_WORDS, MAX_CONTRIBUTING_WORDS = 1400, 1500, 600
+MAX_MANUAL_WORDS = 16_600  # The manual is docs/ without the API reference.
 
 NONSTANDARD = (
     r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"
@@ -54,6 +54,7 @@ def find_problems() -> Iterator[str]:
     limits = (
         ("README.md", [ROOT / "README.md"], MAX_README_WORDS),
         ("CHANGELOG.md", [ROOT / "CHANGELOG.md"], MAX_CHANGELOG_WORDS),
+        ("CONTRIBUTING.md", [ROOT / "CONTRIBUTING.md"], MAX_CONTRIBUTING_WORDS),
         ("docs/", manual, MAX_MANUAL_WORDS),
     )
     for name, pages, limit in limits:

@@ -16,7 +16,7 @@ from lib.runtime.defaults import SHIPPED_WEIGHTS
 
 REPO_ROOT = Path(__file__).parent.parent
 PAGES = [REPO_ROOT / "README.md", *REPO_ROOT.glob("docs/*.md"), *REPO_ROOT.glob("[a-z]*/README.md")]
-PAGES.append(REPO_ROOT / "trained_models/older_checkpoints.md")
+PAGES += [REPO_ROOT / "CONTRIBUTING.md", REPO_ROOT / "trained_models/older_checkpoints.md"]
 TEXTS = {page.relative_to(REPO_ROOT).as_posix(): page.read_text("utf-8") for page in sorted(PAGES)}
 SCRIPTS = sorted(path.stem for path in REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
 
