@@ -184,6 +184,16 @@ def test_an_object_that_a_correction_erases_stays_away(options, kept, boxes, mon
     assert "partial" not in caplog.text
 
 
+def test_a_correction_without_the_number_of_its_frame_gets_advice_on_its_name(caplog):
+    Path("new").mkdir()
+    Image.fromarray(MASKS[0]).save("masks/00000.png")
+    for name in ("00001.png", "fixed.png"):
+        Image.fromarray(MASKS[1]).save(f"new/{name}")
+    run([*ARGV, "--corrections=new"])
+    (warning,) = (each for each in caplog.messages if "fixed.png" in each)
+    assert warning.endswith("name each like its frame, as in 00000.png")
+
+
 def test_corrections_without_a_folder_keep_all_files():
     Image.fromarray(MASKS[0]).save("masks/0.png")
     Image.fromarray(MASKS[0] & (np.arange(96) < 27)).save("masks/0_head.png")
