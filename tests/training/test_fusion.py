@@ -2,6 +2,7 @@
 
 import itertools
 import pickle
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,7 +17,7 @@ from lib.training.augmentation import augment_motion, disturb_frames
 from lib.training.fusion_crops import FusionCrops
 from lib.training.run_folder import read_log
 from lib.training.scenes import synthetic_motion
-from scenes import make_scene, make_scenes
+from scenes import GRAVEL, make_scene, make_scenes
 
 
 def build(kind, base="fast"):
@@ -288,3 +289,27 @@ def test_the_script_trains_a_model_like_fast_flow(flow_options, bsds_root, tmp_p
         lib.load_model(tmp_path / "log/best_model.pth").model.config()
         == lib.load_model("fast_flow").model.config()
     )
+
+
+def test_a_slowed_frame_keeps_its_direction_and_its_labels(plain_scenes, monkeypatch):
+    monkeypatch.setattr(synthetic_motion, "_ON_THE_SPOT", 0)
+    scene = make_scene("flow", (160, 200))._replace(image_rgb=np.dstack(3 * [GRAVEL[:160, :200]]))
+    for seed in range(4):
+        slowed = synthetic_motion.slow_down(scene, np.random.default_rng(seed))
+        np.testing.assert_array_equal(slowed.annotations, scene.annotations)
+        _, forward, _, backward = np.median(slowed.extra[scene.annotations[0] == 1], axis=0)
+        assert -1.4 < backward < -0.1 < 0.1 < forward < 1.4  # The disk moved by 4 pixels.
+
+
+def test_the_objects_of_a_slow_scene_differ_in_speed(monkeypatch):
+    scene, speeds, ratios = make_scene(), [], []
+    for seed in range(6):
+        monkeypatch.setattr(synthetic_motion, "_TOUCHING", 0)
+        monkeypatch.setattr(synthetic_motion, "paste", paste := Mock())
+        synthetic_motion.paste_objects(None, scene, lambda: scene, np.random.default_rng(seed), is_slow=True)
+        paths = [call.args[2] for call in paste.call_args_list]
+        speeds += (own := [np.linalg.norm(path[2] - path[1]) for path in paths])
+        ratios.append(max(own) / min(own))
+    assert min(speeds) < 0.2
+    assert np.median(speeds) < 2
+    assert np.median(ratios) > 5
