@@ -19,7 +19,8 @@ from lib.cli.types import existing_dir, weight_file
 from lib.evaluation.tables import mean, standard_error
 from lib.files.images import read_image
 from lib.metrics import score_label_maps
-from lib.optflow.sources import choose_flow_settings, flows_of_images
+from lib.optflow.settings import choose_flow_settings
+from lib.optflow.sources import flows_of_images
 from lib.runtime.defaults import VOID
 from ssn_superpixels import Segmenter
 

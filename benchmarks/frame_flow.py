@@ -6,7 +6,7 @@ from pathlib import Path
 
 from lib.checkpoints.weights import load_model
 from lib.files.videos import read_frame
-from lib.optflow.sources import FlowSettings, choose_flow_settings
+from lib.optflow.settings import FlowSettings, choose_flow_settings
 from lib.optflow.window import FrameWindow
 from lib.preprocessing.flow import FrameFlow
 

@@ -13,7 +13,8 @@ from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.text import read_lines
 from lib.files.videos import read_frame
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
-from lib.optflow.sources import FlowOfFrame, FlowSettings
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import FlowOfFrame
 from lib.optflow.window import FrameCache, FrameWindow
 from lib.pairing.listing import list_folders, list_visible
 from lib.pairing.sequences import list_in_order

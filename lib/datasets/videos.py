@@ -4,7 +4,8 @@ import logging
 
 from lib.datasets.base import FileDataset
 from lib.datasets.folder import FolderDataset
-from lib.optflow.sources import FlowSettings, flows_of_images
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import flows_of_images
 from lib.pairing.numbering import find_gaps
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once

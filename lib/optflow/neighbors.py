@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from lib.files.images import accept_image
+from lib.optflow.settings import choose_flow_settings
 from lib.optflow.shot_changes import is_shot_change
-from lib.optflow.sources import choose_flow_settings
 from lib.optflow.window import FrameWindow
 from lib.preprocessing.flow import FrameFlow, check_flow
 from lib.preprocessing.image import Neighbors

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, takewhile
 from threading import Lock
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -20,6 +20,7 @@ from lib.optflow.consistency import drop_invalid_directions, is_still, stack_dir
 from lib.optflow.estimation import estimate_direction
 from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
+from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.speed import SpeedSurvey, measure_speed
 from lib.preprocessing.contrast import VideoContrast
@@ -31,9 +32,6 @@ from lib.preprocessing.scaling import ValueRange, to_uint8
 from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper
-
-if TYPE_CHECKING:
-    from lib.optflow.sources import FlowSettings
 
 T = TypeVar("T")
 
@@ -71,7 +69,7 @@ class FrameWindow:
 
     read_image: Callable[[int], RawImage] | None  # by the index of a frame; None if only the flow is known
     n_frames: int
-    settings: "FlowSettings"
+    settings: FlowSettings
     stored: FlowArchive | FlowFiles | None = None
     value_range: ValueRange | None = None
     cache: FrameCache = field(default_factory=FrameCache)
@@ -206,9 +204,7 @@ class FrameWindow:
 class StreamWindow(FrameWindow):
     """A window that slides once over a video. Its caller skips the repeated frames."""
 
-    def __init__(
-        self, video: Video, settings: "FlowSettings", stored: FlowArchive | FlowFiles | None
-    ) -> None:
+    def __init__(self, video: Video, settings: FlowSettings, stored: FlowArchive | FlowFiles | None) -> None:
         self._images: dict[int, RawImage] = {}
         self._shown: dict[int, np.ndarray] = {}
         super().__init__(self._images.__getitem__, len(video), settings, stored, video.value_range)

@@ -21,7 +21,7 @@ from lib.optflow.archive import FlowArchive
 from lib.optflow.consistency import stack_directions
 from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
-from lib.optflow.sources import FlowSettings
+from lib.optflow.settings import FlowSettings
 from lib.optflow.window import StreamWindow
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow

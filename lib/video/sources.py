@@ -14,7 +14,8 @@ from torch import Tensor
 from lib.datasets.channels import find_frame_channels
 from lib.files.images import ImageReader, accept_image
 from lib.files.videos import DEFAULT_FRAME_RATE, Video, open_video
-from lib.optflow.sources import FlowSettings, open_video_flow
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import open_video_flow
 from lib.preprocessing.image import Array, as_array
 from lib.preprocessing.raw_image import RawImage
 from lib.preprocessing.scaling import ValueRange

@@ -18,7 +18,7 @@ from lib.encoding.encoder import Encoder
 from lib.files.images import accept_image
 from lib.files.videos import Video
 from lib.inference.frames import segment_frames
-from lib.optflow.sources import FlowSettings
+from lib.optflow.settings import FlowSettings
 from lib.runtime.errors import RunError
 from lib.runtime.signals import Stop, stop_flag
 from lib.runtime.threads import count_threads

@@ -16,7 +16,8 @@ from lib.optflow import FlowArchive
 from lib.optflow.archive import write_flow_archive
 from lib.optflow.consistency import invert_flow
 from lib.optflow.files import read_flow_file
-from lib.optflow.sources import FlowSettings, flows_of_images, open_video_flow
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import flows_of_images, open_video_flow
 from lib.runtime.errors import InputError
 
 SHAPE = (42, 60)

@@ -13,7 +13,8 @@ from lib.files.videos import open_video
 from lib.optflow import FlowArchive, estimate_flow
 from lib.optflow.archive import find_archives
 from lib.optflow.estimation import ADAPTIVE, estimate_video_flow
-from lib.optflow.sources import FlowSettings, flows_of_images
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import flows_of_images
 from lib.runtime.errors import InputError, RunError
 from lib.video.frames import FrameFiles, read_frames
 

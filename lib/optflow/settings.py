@@ -1,0 +1,44 @@
+"""The settings of optical flow, which follow from the model and the options."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from lib.optflow.estimation import choose_preset
+from lib.runtime.errors import InputError
+
+if TYPE_CHECKING:
+    from model import SuperpixelModel
+
+
+class FlowSettings(NamedTuple):
+    """Where optical flow comes from, and how it is prepared for the model."""
+
+    preset: str  # of estimated flow; see `estimate_direction`
+    # An HDF5 flow file or a folder of them, or a file or folder for the forward flow and optionally one for
+    # the backward flow. Without any path, the flow is estimated.
+    paths: Sequence[Path] = ()
+    method: str | None = None  # selects the HDF5 files if a folder holds those of several methods
+    frame_idx: int | None = None  # of a single image in its video; default: its position in its folder
+    drops_invalid: bool = False  # see `drop_invalid_directions`
+    is_model_input: bool = False  # True if the flow guides the superpixels, and not only the tracking
+    single_shot: bool = False  # True if the user states that the video has no shot change
+    frame_gap: int = 1  # The model compares a frame with those this many frames away.
+    suggests_gap: bool = False  # True if slow motion is logged; see `SpeedSurvey`
+
+
+def choose_flow_settings(
+    model: "SuperpixelModel", paths: Sequence[Path | str] = (), method: str | None = None, frame_gap: int = 1
+) -> FlowSettings:
+    """Return the settings of the flow that a model takes in training, evaluation and inference."""
+    if len(paths) > 2:
+        raise InputError("`flow` takes at most two paths, for the forward and the backward flow")
+    if method is not None and not paths:
+        raise InputError("`optflow_method` needs a folder of HDF5 flow files after `flow`")
+    if frame_gap > 1 and paths:
+        raise InputError(f"`frame_gap` needs estimated flow, but {paths[0]} holds stored flow; omit either")
+    preset = choose_preset(model.pipeline)
+    settings = FlowSettings(preset, [*map(Path, paths)], method, is_model_input=True, frame_gap=frame_gap)
+    if model.inputs.is_raw:
+        return settings._replace(preset="medium")  # These composites get the flow that they were trained on.
+    return settings._replace(drops_invalid=True)
