@@ -83,8 +83,8 @@ def advised_options(caplog):
 
 @pytest.mark.slow
 def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
-    for seed in range(4):
-        write_video(f"bay{seed}", draw(seed, tuple(np.linspace(-3, 3, 10)), (120, 160)), [3, 6])
+    for idx, seed in enumerate([3, 2, 1, 0]):  # The first video is held out, and is hard for fast_flow.
+        write_video(f"bay{idx}", draw(seed, tuple(np.linspace(-3, 3, 10)), (120, 160)), [3, 6])
     options = ["--train_iter=48", "--batchsize=4", "--test_interval=48", "--hold_out=4"]
     run = training.main([*ON_VIDEOS, *SHORT, *options])
     assert (len(run.data.train_set), len(run.data.scored_set)) == (6, 2)
