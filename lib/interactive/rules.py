@@ -21,20 +21,46 @@ _MAX_OCCLUSION = 0.15
 # A detail is a component that is smaller than a region: within this radius of the click, less than 15 % of
 # the pixels have its color, up to an RGB distance of 70.
 _DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
-_MIN_OBJECT_PIXELS = 64  # A first click on a smaller detail, such as a nostril, selects the object around it.
+# A detail thus covers less than 0.01 % of an image. A first click on one, such as a nostril, selects the
+# object around it. If that would cover more than this fraction of the image, the detail itself is the object.
+_MAX_SURROUNDING = 0.5
+_FRAGMENT_PIXELS = 64  # A smaller component is a fragment.
 
 
-def change_regions(
-    regions: ClickRegions, mask: np.ndarray, click: Click, logits: np.ndarray, *, connected: bool = True
+def apply_click(
+    regions: ClickRegions,
+    image_rgb: np.ndarray,
+    before: np.ndarray,
+    initial: np.ndarray,
+    clicks: Sequence[Click],
+    logits: np.ndarray,
 ) -> np.ndarray:
-    """Return the mask (H, W) after a click, given the logits (R,) of the network.
+    """Return the mask (H, W) after the last of some clicks, given the logits (R,) of the network.
 
-    If `connected`, only regions that are connected to the click change, so it cannot undo distant work.
+    `before` (H, W) is the mask before that click, and `initial` (R,) the coverage of the first mask.
+    """
+    click = clicks[-1]
+    mask = change_regions(regions, before, click, logits)
+    is_detail = _find_detail(regions, image_rgb, click.point)[1] < _DETAIL_FRACTION
+    if is_detail and (before.any() or mask.sum() > _MAX_SURROUNDING * regions.sizes.sum()):
+        mask = before
+    # Regions only change in the direction of the click, but the details of earlier clicks might not.
+    mask = _set_details(regions, image_rgb, mask, clicks)
+    mask = before | mask if click.is_positive else before & mask
+    if not click.is_positive and initial.any():
+        mask = _drop_fragments(mask, before & ~mask, clicks)
+    return mask
+
+
+def change_regions(regions: ClickRegions, mask: np.ndarray, click: Click, logits: np.ndarray) -> np.ndarray:
+    """Return the mask (H, W) in which the regions follow the logits (R,), in the direction of a click.
+
+    Only regions that are connected to the click change, so it cannot undo distant work.
     """
     coverage = regions.coverage(mask)
     changeable = 1 - coverage if click.is_positive else coverage
     is_changed = (changeable > 0) & ((logits > 0) == click.is_positive)
-    if connected and is_changed.any():
+    if is_changed.any():
         clicked = regions.leaves[click.point]
         is_gap = ~is_changed
         is_gap[clicked] = False
@@ -46,13 +72,7 @@ def change_regions(
     return mask | changed if click.is_positive else mask & ~changed
 
 
-def hits_detail(regions: ClickRegions, image_rgb: np.ndarray, mask: np.ndarray, click: Click) -> bool:
-    """Return True if a click means only a detail, and not the regions around it."""
-    detail, fraction = _find_detail(regions, image_rgb, click.point)
-    return fraction < _DETAIL_FRACTION and (len(detail) >= _MIN_OBJECT_PIXELS or bool(mask.any()))
-
-
-def set_details(
+def _set_details(
     regions: ClickRegions, image_rgb: np.ndarray, mask: np.ndarray, clicks: Sequence[Click]
 ) -> np.ndarray:
     """Return a copy of a mask, in which each click that disagrees with it has set its detail."""
@@ -66,14 +86,14 @@ def set_details(
     return mask
 
 
-def drop_fragments(mask: np.ndarray, removed: np.ndarray, clicks: Sequence[Click]) -> np.ndarray:
+def _drop_fragments(mask: np.ndarray, removed: np.ndarray, clicks: Sequence[Click]) -> np.ndarray:
     """Remove the tiny components without a click that a removed area leaves behind.
 
     They remain where an initial mask does not follow the boundaries of the regions.
     """
     components, _ = label(mask)
     adjacent = np.unique(components[binary_dilation(removed, np.ones((3, 3)))])
-    tiny = adjacent[np.bincount(components.ravel())[adjacent] < _MIN_OBJECT_PIXELS]
+    tiny = adjacent[np.bincount(components.ravel())[adjacent] < _FRAGMENT_PIXELS]
     return mask & ~np.isin(components, np.setdiff1d(tiny, [components[click.point] for click in clicks]))
 
 

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import ClickEncoding, ClickNetwork, load_click_network
 from lib.interactive.regions import describe_regions
-from lib.interactive.rules import change_regions, drop_fragments, hits_detail, set_details
+from lib.interactive.rules import apply_click
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.postprocessing.region_graph import RegionGraph
 from lib.preprocessing.image import Array, as_array
@@ -122,21 +122,14 @@ class ObjectSelector:
         encoding, image_rgb = self._image.encode(network), self._image.image_rgb
         cues, regions = encoding.cues, encoding.cues.regions
         clicks, distances = [*self._clicks, click], cues.measure_click(click.point)
-        mask = before = self.mask
+        before = self.mask
         if before[click.point] == click.is_positive:  # The click only informs the later ones.
             return before, distances
 
         initial = regions.coverage(self._unpack_mask(0))
-        if not hits_detail(regions, image_rgb, before, click):
-            inputs = cues.describe_clicks(clicks, [*self._distances, distances], before, initial)
-            logits = network(encoding, inputs[None])[-1, 0].numpy()
-            mask = change_regions(regions, before, click, logits)
-        # Regions only change in the direction of the click, but the details of earlier clicks might not.
-        mask = set_details(regions, image_rgb, mask, clicks)
-        mask = before | mask if click.is_positive else before & mask
-        if not click.is_positive and initial.any():
-            mask = drop_fragments(mask, before & ~mask, clicks)
-        return mask, distances
+        inputs = cues.describe_clicks(clicks, [*self._distances, distances], before, initial)
+        logits = network(encoding, inputs[None])[-1, 0].numpy()
+        return apply_click(regions, image_rgb, before, initial, clicks, logits), distances
 
     def _unpack_mask(self, idx: int) -> np.ndarray:
         leaves = self._image.graph.leaves

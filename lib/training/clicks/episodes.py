@@ -1,4 +1,4 @@
-"""Simulate a user who selects an object with clicks, or corrects a mask of it."""
+"""Simulate a user who selects an object or the background with clicks, or corrects a mask of it."""
 
 import math
 
@@ -7,14 +7,14 @@ import numpy as np
 from torch import Tensor
 
 from lib.interactive.cues import Click, ClickCues
-from lib.interactive.rules import change_regions
+from lib.interactive.rules import apply_click
 from lib.training.clicks.examples import ClickExample
 from lib.training.scenes.clips import draw_log_uniform, draw_motion, warp
 
 # With these probabilities, the user wants two objects, or a part of one. Clicks thus overrule the saliency.
 _TWO_OBJECTS, _PART, _MIN_PART = 0.08, 0.1, 0.15
 _N_COARSE_LEVELS = 5  # Their superpixels define the parts.
-_WITHOUT_PARTS = "exact flow", "depth", "collage"  # In these scenes, a part would be arbitrary.
+_WITHOUT_PARTS = "exact flow", "depth", "collage", "segments"  # In these scenes, a part would be arbitrary.
 _PROPAGATED, _DAMAGED, _PAINTED = 0.7, 0.14, 0.04  # probabilities of the kinds of initial masks
 # These ranges are fractions of the square root of the area of the object.
 _DISPLACEMENTS, _BRUSH_WIDTHS, _STROKE_LENGTH = (0.002, 0.04), (0.1, 0.7), 0.3
@@ -28,7 +28,10 @@ class Episode:
 
     def __init__(self, example: ClickExample, cues: ClickCues, rng: np.random.Generator) -> None:
         self._regions, self._cues, self._rng = example.regions, cues, rng
+        self._image_rgb = example.image_rgb
         label, other = rng.choice(len(example.odds), 2, p=example.odds)
+        if rng.random() < example.background_odds:  # It is wanted as a whole, and never with an object.
+            label = other = 0
         self.truth, self.mask = example.labels == label, np.zeros(example.labels.shape, bool)
         if example.propagated is not None and rng.random() < _PROPAGATED:
             self.mask = example.propagated == label
@@ -36,7 +39,7 @@ class Episode:
             self.mask = self._damage(self.truth | (example.labels == rng.choice([label, other])))
         elif rng.random() < _PAINTED:
             self.mask = self._draw_stroke(self.truth) & self.truth
-        elif example.kind not in _WITHOUT_PARTS and rng.random() < _PART:
+        elif label and example.kind not in _WITHOUT_PARTS and rng.random() < _PART:
             self.truth = self._draw_part()
         if rng.random() < _TWO_OBJECTS:
             self.truth |= example.labels == other
@@ -63,14 +66,9 @@ class Episode:
         return self._cues.describe_clicks(self.clicks, self._distances, self.mask, self._initial)
 
     def answer(self, logits: Tensor) -> None:
-        """Change the mask by the logits (R,) of the network. The clicked pixel stands in for its detail.
-
-        Unlike in a selector, the network may also remove distant parts of a mask that it has made itself.
-        """
-        click, values = self.clicks[-1], logits.detach().numpy()
-        connected = click.is_positive or bool(self._initial.any())
-        self.mask = change_regions(self._regions, self.mask, click, values, connected=connected)
-        self.mask[click.point] = click.is_positive
+        """Change the mask by the logits (R,) of the network, as a selector does."""
+        values = logits.detach().numpy()
+        self.mask = apply_click(self._regions, self._image_rgb, self.mask, self._initial, self.clicks, values)
 
     def _add(self, point: tuple[int, int]) -> None:
         self.clicks.append(Click(point, bool(self.truth[point])))
