@@ -14,7 +14,8 @@ _N_SAMPLES = 7  # frames of a video
 _N_PIXELS = 60_000  # Larger frames are measured at about this size, to which the lengths below refer.
 _MIN_SPEED, _MAX_SPEED = 0.1, 2.0  # of slow objects, in pixels per frame
 # Noise has flow too. A pixel moves only if, within a window, its flow lowers the warping error of the camera
-# motion to this fraction, less a margin in gray levels.
+# motion to this fraction, less a margin in gray levels. It must also lower that of a fixed camera, because
+# the noise in a large plain area misleads the fit of the camera motion.
 _WINDOW, _MAX_ERROR, _MARGIN = (13, 13), 0.6, 0.3
 _MIN_MOVING = 0.003  # fraction of the frame
 
@@ -53,11 +54,11 @@ def measure_speed(image_rgb: np.ndarray, neighbor_rgb: np.ndarray, flow: np.ndar
         return gray - cv2.blur(gray, _WINDOW)
 
     image, neighbor, errors = find_details(image_rgb), find_details(neighbor_rgb), []
-    for motion in (flow, flow - relative):
+    for motion in (flow, flow - relative, 0 * flow):
         y, x = np.indices(image.shape, np.float32) + np.moveaxis(motion, 2, 0)
         warped = cv2.remap(neighbor, x, y, cv2.INTER_CUBIC, borderMode=cv2.BORDER_REPLICATE)
         errors.append(cv2.blur(np.abs(warped - image), _WINDOW))
-    is_moving = errors[0] < _MAX_ERROR * errors[1] - _MARGIN
+    is_moving = errors[0] < _MAX_ERROR * np.minimum(*errors[1:]) - _MARGIN
     if is_moving.mean() < _MIN_MOVING:
         return 0.0
     return step * float(np.percentile(np.linalg.norm(relative[is_moving], axis=1), 90))

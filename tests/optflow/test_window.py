@@ -2,6 +2,7 @@
 
 import pickle
 import tracemalloc
+from itertools import pairwise
 from unittest.mock import Mock
 
 import cv2
@@ -14,6 +15,8 @@ import lib
 import segment
 from helpers import fails_with, write_frames
 from lib.optflow import window
+from lib.optflow.estimation import estimate_direction
+from lib.optflow.speed import measure_speed
 from lib.runtime.threads import worker_threads
 from lib.video.frames import FrameFiles, read_frames
 from scenes import ASTRONAUT, GRAVEL, make_clip
@@ -164,3 +167,11 @@ def test_only_slow_objects_get_the_advice(motion, options, n_lines, tmp_path, ca
     write_frames(tmp_path / "clip", film(5, **motion)[0])
     segment.main([*options, "--flow", "--nspix=8"])
     assert caplog.text.count("--frame_gap") == n_lines
+
+
+def test_noise_in_a_plain_sky_does_not_make_a_still_object_move():
+    rng, sky = np.random.default_rng(0), np.full((240, 320, 3), 150.0)
+    sky[90:150, 120:200] = GRAVEL[:60, :80, None]
+    frames = [rng.normal(sky, 20).clip(0, 255).astype(np.uint8) for _ in range(4)]
+    speeds = [measure_speed(*pair, estimate_direction(*pair, "quick")) for pair in pairwise(frames)]
+    assert speeds == [0, 0, 0]
