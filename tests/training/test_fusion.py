@@ -301,6 +301,26 @@ def test_a_slowed_frame_keeps_its_direction_and_its_labels(plain_scenes, monkeyp
         assert -1.4 < backward < -0.1 < 0.1 < forward < 1.4  # The disk moved by 4 pixels.
 
 
+@pytest.mark.slow
+def test_the_recipe_trains_on_slow_and_on_fast_motion(monkeypatch):
+    scene, speeds = make_scene("flow", (96, 128)), []
+    scene = scene._replace(image_rgb=np.dstack(3 * [GRAVEL[:96, :128]]))
+    crops = build_crops("flow", [scene], crop_size=96)
+
+    def measure(image, *_):
+        if image.annotations[0].any():
+            speeds.append(np.median(np.linalg.norm(image.extra[image.annotations[0] > 0, :2], axis=1)))
+        raise StopIteration
+
+    monkeypatch.setattr(crops, "compute_inputs", measure)
+    for number in range(40):
+        with pytest.raises(StopIteration):
+            crops._make_example(number)
+    _, slow, _, fast = np.histogram(speeds, [0, 0.05, 1, 3, np.inf])[0] / len(speeds)  # DIS misses some.
+    assert slow > 0.15
+    assert fast > 0.2
+
+
 def test_the_objects_of_a_slow_scene_differ_in_speed(monkeypatch):
     scene, speeds, ratios = make_scene(), [], []
     for seed in range(6):
