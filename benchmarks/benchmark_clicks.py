@@ -64,7 +64,7 @@ def find_click(truth: np.ndarray, mask: np.ndarray, depth: float = 1.0) -> Click
     clicks = []
     for wrong, is_positive in ((truth & ~mask, True), (~truth & mask, False)):
         padded = np.pad(np.ma.filled(wrong, False), 1).astype(np.uint8)
-        distances = cv2.distanceTransform(padded, cv2.DIST_L2, 5)[1:-1, 1:-1]
+        distances = cv2.distanceTransform(padded, cv2.DIST_L2, cv2.DIST_MASK_PRECISE)[1:-1, 1:-1]
         clicks.append((distances.max(), is_positive, distances))
     distance, is_positive, distances = max(clicks)
     if not distance:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from benchmarks import benchmark_clicks, benchmark_corrections, benchmark_gpu
+from benchmarks import benchmark_backgrounds, benchmark_clicks, benchmark_corrections, benchmark_gpu
 from lib.cli import REPO_ROOT
 from scenes import make_two_disks
 
@@ -38,6 +38,19 @@ def test_a_click_off_the_center_lies_halfway_to_the_boundary():
         row, col, is_positive = benchmark_clicks.find_click(radius < 20, radius < 0, depth)
         assert is_positive
         assert radius[row, col] == pytest.approx(expected, abs=1.5)
+
+
+def test_benchmark_of_backgrounds(tmp_path, capsys):
+    (image_rgb,), (labels,) = make_two_disks(1)
+    for folder, pixels in (("DUTS-TR-Image", image_rgb), ("DUTS-TR-Mask", 255 * (labels > 0))):
+        (tmp_path / folder).mkdir()
+        Image.fromarray(np.uint8(pixels)).save(tmp_path / folder / "disks.png")
+    scores = benchmark_backgrounds.main([f"--duts_root={tmp_path}"])
+    assert list(scores) == ["real", "white"]
+    ((*ious, is_taken),) = scores["white"]
+    assert min(ious) > 0.9
+    assert not is_taken
+    assert "| white | 1 |" in capsys.readouterr().out
 
 
 def test_benchmark_of_corrections(tmp_path, capsys):

@@ -94,11 +94,23 @@ def test_a_stripe_is_no_object_of_its_own(segmenter):
     assert iou(segmenter(image_rgb, 60).select([(180, 180)]), is_disc) > 0.9
 
 
-def test_a_first_click_on_a_highlight_means_the_object(segmenter):
+@pytest.mark.parametrize("zoom", [1, pytest.param(4, marks=pytest.mark.slow)])
+def test_a_first_click_on_a_highlight_means_the_object(segmenter, zoom):
     image_rgb = IMAGE.repeat(3, axis=0).repeat(3, axis=1)
     is_disc = (image_rgb == RED).all(axis=2)
     image_rgb[179:182, 179:182] = 255
-    assert iou(segmenter(image_rgb, 60).select([(180, 180)]), is_disc) > 0.9
+    image_rgb, is_disc = (each.repeat(zoom, axis=0).repeat(zoom, axis=1) for each in (image_rgb, is_disc))
+    assert iou(segmenter(image_rgb, 60).select([(180 * zoom, 180 * zoom)]), is_disc) > 0.9
+
+
+@pytest.mark.parametrize(
+    "backdrop", [(255, 255, 255), (0, 200, 40), 120 + COL[..., None] / 2], ids=["white", "green", "graded"]
+)
+def test_clicks_select_a_backdrop_or_the_object_on_it(backdrop):
+    image_rgb = np.where(IS_RED[..., None], chelsea()[100:220, 100:300], backdrop).astype(np.uint8)
+    regions = load("fast")(image_rgb, 100)
+    assert iou(regions.select([(60, 145)]), ~IS_RED) > 0.95
+    assert iou(regions.select([(60, 60)]), IS_RED) > 0.9
 
 
 @pytest.mark.parametrize("offset", [1, 2, 4])

@@ -6,14 +6,16 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
 import lib
 import train_clicks
 from helpers import fails_with, write_davis_splits
-from lib.interactive.cues import ClickCues
+from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import load_click_network
 from lib.runtime.signals import Stop, stop_flag
+from lib.training.clicks import examples as click_examples
 from lib.training.clicks.episodes import Episode
 from lib.training.clicks.run import validate
 from lib.training.run_folder import read_log
@@ -85,6 +87,33 @@ def test_scenes_of_every_kind_show_objects(splits):
         if scene.annotations[0].any():
             kinds.add(scene.name)
     assert kinds >= {"photo", "instance", "mosaic", "pasted", "collage", "depth", "exact flow", "bars"}
+    assert kinds >= {"studio", "scenery", "segments"}
+
+
+@pytest.fixture
+def studio(splits, monkeypatch):
+    """An example with objects on a backdrop."""
+    generator = SceneGenerator(splits[0], np.random.default_rng(0))
+    scenes = iter(lambda: (generator._draw_studio(), None), None)
+    monkeypatch.setattr(click_examples, "_generate_scenes", lambda *_: scenes)
+    return lib.build_click_examples(splits[0], 2, "training")[0]
+
+
+def test_a_backdrop_is_a_target_as_a_whole_and_never_with_an_object(studio):
+    cues, rng, is_backdrop = ClickCues(studio.regions), np.random.default_rng(0), studio.labels == 0
+    truths = [Episode(studio, cues, rng).truth for _ in range(80)]
+    backdrops = [truth for truth in truths if truth[is_backdrop].any()]
+    assert 25 < len(backdrops) < 55
+    assert all(np.array_equal(truth, is_backdrop) for truth in backdrops)
+
+
+def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):
+    episode = Episode(studio._replace(background_odds=0), ClickCues(studio.regions), np.random.default_rng(0))
+    leaves = studio.regions.leaves
+    near, far = leaves == leaves[0, 0], leaves == leaves[-1, -1]
+    episode.mask, episode.clicks = near | far, [Click((0, 0), False)]
+    episode.answer(-torch.ones(len(studio.regions.sizes)))
+    np.testing.assert_array_equal(episode.mask, far)
 
 
 @pytest.mark.slow

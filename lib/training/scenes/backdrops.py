@@ -24,7 +24,9 @@ def draw_backdrop(shape: tuple[int, ...], rng: np.random.Generator) -> np.ndarra
     return (color + brightness).clip(0, 255).astype(np.uint8)
 
 
-def add_shadow_and_noise(image_rgb: np.ndarray, is_object: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+def add_shadow_and_noise(
+    image_rgb: np.ndarray, is_object: np.ndarray, rng: np.random.Generator
+) -> np.ndarray:
     """Return an image whose objects may cast a soft shadow, and which may be noisy or compressed."""
     blur = math.sqrt(is_object.size) * draw_log_uniform(*_SHADOW_BLURS, rng)
     shadow = cv2.GaussianBlur(warp(is_object.astype(np.float32), rng.normal(0, blur, 2)), (0, 0), blur)
