@@ -28,14 +28,18 @@ GAP, N_SPIXELS = 4, 50
 N_FRAMES = {"sbi2015": 3, "bms26": 2, "davis": 2}  # per video
 
 
+def choose_frames(video: Video, n_frames: int) -> list[int]:
+    """Return the indices of evenly spaced annotated frames, which lie at least a gap away from the ends."""
+    inner = sorted(idx for idx in video.masks if GAP <= idx < len(video.frames) - GAP)
+    return sorted({inner[int((part + 0.5) / n_frames * len(inner))] for part in range(n_frames) if inner})
+
+
 def score_video(
     video: Video, n_frames: int, methods: Mapping[str, tuple[Segmenter, int]]
 ) -> dict[str, float]:
     """Return the mean object IoU of each method, which is a model with its gap. It is NaN without objects."""
-    inner = sorted(idx for idx in video.masks if GAP <= idx < len(video.frames) - GAP)
-    chosen = {inner[int((part + 0.5) / n_frames * len(inner))] for part in range(n_frames) if inner}
     scores = defaultdict(list)
-    for idx in sorted(chosen):
+    for idx in choose_frames(video, n_frames):
         image_rgb, gt_labels = read_image(video.frames[idx]), video.read_labels(idx).astype(int)
         gt_labels[gt_labels == VOID_LABEL] = VOID
         for name, (segmenter, gap) in methods.items():

@@ -10,13 +10,14 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 
 Scores are averaged over the objects of a frame, then over the frames of a video, and then over the videos.
 Standard errors treat each video as one sample. Those of the differences to `fast_flow` are paired.
+The scores also hold the speed of the objects, for plot_speed.py.
 
     python -m benchmarks.benchmark_test_sets segtrack SegTrackv2 --control log/best_model.pth
 """
 
 import argparse
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -31,6 +32,7 @@ from benchmarks.whole_videos import connect
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.base import SegmentedImage
+from lib.encoding.motion import remove_camera_motion
 from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
@@ -114,22 +116,37 @@ def score_propagation(video: Video) -> Iterator[Score]:
                 yield name, measure, mean(compare(masks[idx] == label, truth == label) for label in objects)
 
 
+def score_speed(sample: Sample) -> Score:
+    """Return the median speed of the annotated pixels relative to the camera, in pixels per frame."""
+    assert sample.flow is not None
+    is_object, speeds = sample.gt_labels > 0, []
+    for flow in np.split(sample.flow.channels, 2, axis=2):
+        if flow.any() and is_object.any():  # A direction is 0 at the end of a shot.
+            speeds.append(float(np.median(np.linalg.norm(remove_camera_motion(flow)[is_object], axis=1))))
+    return "DIS", "speed", mean(speeds)
+
+
+def average_frames(name: str, scores: Iterable[Score]) -> Iterator[Row]:
+    """Yield a row for each method and measure, with the mean score of the frames of a video."""
+    frame_values: dict[tuple[str, str], list[float]] = {}
+    for method, measure, value in scores:
+        frame_values.setdefault((method, measure), []).append(value)
+    for (method, measure), values in frame_values.items():
+        yield {"video": name, "method": method, "measure": measure, "score": round(mean(values), 5)}
+
+
 def score_video(
     video: Video, models: Mapping[str, Segmenter], predecessors: Mapping[int, Segmenter]
 ) -> Iterator[Row]:
-    """Yield a row for each method and measure, with the mean score of the frames."""
+    """Return a row for each method and measure, with the mean score of the frames."""
     scores: list[Score] = []
     for idx in choose_frames(video):
         sample = read_frame(video.name, video.frames, idx, video.read_labels(idx).astype(int))
         scores += score_superpixels(sample, models, predecessors)
         scores += score_clicks(sample, models)
+        scores.append(score_speed(sample))
     scores += score_propagation(video)
-
-    frame_values: dict[tuple[str, str], list[float]] = {}
-    for method, measure, value in scores:
-        frame_values.setdefault((method, measure), []).append(value)
-    for (method, measure), values in frame_values.items():
-        yield {"video": video.name, "method": method, "measure": measure, "score": round(mean(values), 5)}
+    return average_frames(video.name, scores)
 
 
 def print_table(rows: Sequence[Row]) -> None:

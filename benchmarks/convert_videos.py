@@ -14,9 +14,10 @@ davis     JPEGImages/ and Annotations/      DAVIS/ of https://davischallenge.org
 davis2017 JPEGImages/ and Annotations/      DAVIS/ of https://davischallenge.org/davis2017/code.html
 segtrack  JPEGImages/ and GroundTruth/      SegTrackv2/ of https://web.engr.oregonstate.edu/~lif/SegTrack2/dataset.html
 visal     ViSal/ and GroundTruth/           https://github.com/shenjianbing/ViSalDataset
+jhmdb     ReCompress_Videos/, puppet_mask/  the videos and the puppet masks of http://jhmdb.is.tue.mpg.de
 
-The last two are test sets, so do not train or tune on them. Four videos of SegTrack v2 were used in
-development, and are skipped.
+The last three are test sets, so do not train or tune on them. Four videos of SegTrack v2 were used in
+development, and are skipped. So are the development titles of J-HMDB, which `jhmdb_development` converts.
 """  # noqa: E501
 
 import argparse
@@ -30,15 +31,19 @@ from typing import NamedTuple
 
 import numpy as np
 from PIL import Image
+from scipy.io import loadmat
 
 from lib.cli.types import existing_dir
 from lib.datasets.davis import read_split
+from lib.files.videos import open_video
 
 VOID_LABEL = 255
 _XIPH_SIZE = 240, 160  # LIBSVX stores the frames at this width and height, and the labels at a larger size.
 _CAMVID_VOID = 11
 _SBI_SHADOW = 50  # Gray levels up to this one are background, and those between it and white are unknown.
 _SEGTRACK_DEVELOPMENT = "bmx", "girl", "hummingbird", "monkeydog"
+_JHMDB_FIRST_TEST_TITLE = "e"  # The titles that sort before it, in lowercase, are for development.
+JHMDB_SPLITS = "jhmdb", "jhmdb_development"
 
 
 class Video(NamedTuple):
@@ -168,6 +173,33 @@ def read_videos(dataset: str, source: Path) -> list[Video]:
     return sorted(videos, key=lambda video: video.name)
 
 
+def list_jhmdb(split: str, source: Path) -> dict[str, list[Path]]:
+    """Return the video files of a split of J-HMDB (Jhuang et al., ICCV 2013), by title. Exits if it has none.
+
+    A title is the film or web video from which the clips were cut.
+    """
+    titles: dict[str, list[Path]] = {}
+    for file in sorted(source.glob("ReCompress_Videos/*/[!.]*.avi")):
+        title = file.stem.rsplit("_", 6)[0].removesuffix(f"_{file.parent.name}")
+        if (title.lower() >= _JHMDB_FIRST_TEST_TITLE) == (split == "jhmdb"):
+            titles.setdefault(title, []).append(file)
+    if not titles:
+        raise SystemExit(f"error: {source} has no video of {split}; see benchmarks/convert_videos.py")
+    return titles
+
+
+def unpack_jhmdb(file: Path, out: Path) -> Video:
+    """Write the annotated frames of a clip of J-HMDB and their masks into a folder, and return them."""
+    mask_file = file.parents[2] / "puppet_mask" / file.parent.name / file.stem / "puppet_mask.mat"
+    masks = np.moveaxis(loadmat(mask_file)["part_mask"] > 0, 2, 0).astype(np.uint8)
+    folders = [out / kind / file.stem for kind in ("images", "masks")]
+    for idx, arrays in enumerate(zip(open_video(file).read(), masks, strict=False)):
+        for folder, pixels in zip(folders, arrays, strict=True):
+            folder.mkdir(parents=True, exist_ok=True)
+            Image.fromarray(pixels).save(folder / f"{idx:05}.png", compress_level=1)
+    return _pair(file.stem, folders[0].glob("*.png"), folders[1].glob("*.png"), np.asarray)
+
+
 def write_video(folder: Path, video: Video, annotated: Sequence[int], *, as_jpeg: bool = False) -> None:
     """Write the masks of the `annotated` frames, and all frames from the one before to the one after them."""
     frames, masks = (folder / kind / video.name for kind in ("images", "masks"))
@@ -236,13 +268,17 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("dataset", choices=READERS, help="convert this dataset")
+    parser.add_argument("dataset", choices=[*READERS, *JHMDB_SPLITS], help="convert this dataset")
     parser.add_argument("source", type=existing_dir, help="read the unpacked download from this folder")
     parser.add_argument("out", type=Path, help="write the frames and masks to this folder")
     args = parser.parse_args(argv)
-    videos = read_videos(args.dataset, args.source)
-    for video in videos:
-        write_video(args.out, video, list(video.masks))
+    if args.dataset in JHMDB_SPLITS:
+        titles = list_jhmdb(args.dataset, args.source)
+        videos = [unpack_jhmdb(file, args.out) for files in titles.values() for file in files]
+    else:
+        videos = read_videos(args.dataset, args.source)
+        for video in videos:
+            write_video(args.out, video, list(video.masks))
     print(f"{args.out}: {len(videos)} videos, {sum(len(video.masks) for video in videos)} annotated frames")
 
 

@@ -15,7 +15,7 @@ import torch
 
 import lib
 from lib import cli
-from lib.cli.types import existing_dir, positive_int
+from lib.cli.types import existing_dir, non_negative_int, positive_int
 from lib.datasets.davis import DAVISDataset
 from lib.training import Recipe, RunSettings
 from train_optflow_composite_model import RECIPES
@@ -30,6 +30,7 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
         batch_size=preset["batchsize"],
         learning_rate=preset["lr"],
         warmup_share=preset["warmup_share"],
+        seed=args.seed,
     )
     torch.manual_seed(recipe.seed)
     flow_model = lib.load_model("fast_flow").model
@@ -61,6 +62,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--train_iter", type=positive_int, default=RECIPES["cpu"]["train_iter"], help="number of steps"
     )
+    parser.add_argument("--seed", type=non_negative_int, default=0, help="seed of the weights and the crops")
     return parser
 
 

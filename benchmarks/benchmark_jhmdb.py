@@ -1,0 +1,101 @@
+"""Measure the gain from optical flow on the test titles of J-HMDB.
+
+The protocol is fixed, so it has no options. See convert_videos.py for the download.
+
+- Three evenly spaced frames of each clip count, which lie at least four frames away from its ends.
+- The measure is the object IoU at 10 and at 50 superpixels. The masks are fitted body models, which miss hair
+  and loose clothes, so higher counts would measure their errors.
+- The methods are SLIC, `fast`, the control, `fast_flow`, and `fast_flow` with a frame gap of 4. All have
+  their default settings. SLIC cannot produce an exact number, so the closest of three tries counts.
+- The control is the one of two runs of train_control.py with the higher mean of both scores on the
+  development titles.
+
+Scores are averaged over the frames of a title, and then over the titles. Standard errors treat each title as
+one sample, because its clips show the same people. Those of the differences to `fast_flow` are paired.
+
+    python -m benchmarks.benchmark_jhmdb jhmdb JHMDB --control log/best_model.pth
+"""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tqdm import tqdm
+
+from benchmarks.benchmark_extra_channels import read_frame
+from benchmarks.benchmark_frame_gap import GAP, choose_frames
+from benchmarks.benchmark_test_sets import (
+    FLOW_MODEL,
+    Score,
+    average_frames,
+    match_count,
+    print_table,
+    score_speed,
+    segment,
+)
+from benchmarks.convert_videos import JHMDB_SPLITS, Video, list_jhmdb, unpack_jhmdb
+from lib import cli
+from lib.cli.types import existing_dir, weight_file
+from lib.evaluation.tables import Row, write_csv
+from lib.metrics import score_label_maps
+from lib.optflow.settings import choose_flow_settings
+from lib.optflow.sources import flows_of_images
+from ssn_superpixels import InputError, Segmenter
+
+N_FRAMES = 3  # per clip
+SPIXEL_COUNTS = 10, 50
+WITH_GAP = f"{FLOW_MODEL} with a gap of {GAP}"
+
+
+def score_frame(video: Video, idx: int, models: Mapping[str, Segmenter]) -> Iterator[Score]:
+    """Yield the object IoU of each method at each number of superpixels, and the speed of the motion."""
+    sample = read_frame(video.name, video.frames, idx, video.read_labels(idx).astype(int))
+    settings = choose_flow_settings(models[FLOW_MODEL].model, frame_gap=GAP)
+    distant_flow = flows_of_images([video.frames[idx]], settings)[0].read(sample.gt_labels.shape)
+    for count in SPIXEL_COUNTS:
+        label_maps = {"SLIC": match_count(sample, count)}
+        label_maps |= {name: segment(model, sample, count).labels for name, model in models.items()}
+        label_maps[WITH_GAP] = models[FLOW_MODEL](sample.image_rgb, count, flow=distant_flow).labels
+        metrics = ["mean_iou_foreground"]
+        results = score_label_maps(list(label_maps.values()), sample.image_rgb, [sample.gt_labels], metrics)
+        for name, scores in zip(label_maps, results, strict=True):
+            yield name, f"object IoU at {count}", scores.pairs[0]["mean_iou_foreground"]
+    yield score_speed(sample)
+
+
+def score_title(files: Sequence[Path], models: Mapping[str, Segmenter]) -> Iterator[Score]:
+    """Yield the scores of the frames of some clips."""
+    for file in files:
+        with TemporaryDirectory() as folder:
+            video = unpack_jhmdb(file, Path(folder))
+            for idx in choose_frames(video, N_FRAMES):
+                yield from score_frame(video, idx, models)
+
+
+def main(argv: Sequence[str] | None = None) -> list[Row]:
+    """Print a table, and return the scores of each title."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("split", choices=JHMDB_SPLITS, help="evaluate on the test or the development titles")
+    parser.add_argument("source", type=existing_dir, help="read the unpacked download from this folder")
+    parser.add_argument("--control", type=weight_file, help="also evaluate this result of train_control.py")
+    parser.add_argument("--scores", type=Path, help="write the scores of each title to this CSV file")
+    args = parser.parse_args(argv)
+
+    checkpoints = {"fast": "fast", "control": args.control, FLOW_MODEL: FLOW_MODEL}
+    models = {name: Segmenter.from_checkpoint(path) for name, path in checkpoints.items() if path}
+    if args.control and models["control"].model.inputs.is_flow:
+        raise InputError(f"the control must not take flow, but {args.control} does")
+    rows: list[Row] = []
+    for title, files in tqdm(list_jhmdb(args.split, args.source).items(), unit="title", disable=None):
+        rows += average_frames(title, score_title(files, models))
+    print_table(rows)
+    if args.scores:
+        write_csv(args.scores, rows)
+    return rows
+
+
+if __name__ == "__main__":
+    cli.run(main)

@@ -1,0 +1,93 @@
+"""J-HMDB is read in its official layout, and evaluated by the documented protocol."""
+
+import av
+import numpy as np
+import pytest
+from PIL import Image
+from scipy.io import savemat
+
+from benchmarks import benchmark_jhmdb, convert_videos, plot_speed
+from demo.make_videos import draw_video
+from helpers import fails_with, write_video
+from lib.evaluation.tables import write_csv
+from ssn_superpixels import Segmenter
+
+SHAPE = 80, 120
+CLIPS = (
+    "run/Eden_run_f_cm_np1_ri_med_0",
+    "wave/Eden_wave_u_nm_np1_fr_goo_12",
+    "run/dune_2_run_f_cm_np1_ba_bad_3",
+)
+
+
+@pytest.fixture(scope="module")
+def scene():
+    clip = draw_video(np.random.default_rng(0), np.linspace(-1, 1, 10), SHAPE, n_fish=1)
+    return [*zip(*clip, strict=True)]
+
+
+@pytest.fixture(scope="module")
+def source(scene, tmp_path_factory):
+    """Three clips of two titles. The videos have one frame more than the masks."""
+    root, (frames, masks) = tmp_path_factory.mktemp("jhmdb"), scene
+    for clip in CLIPS:
+        video, folder = root / f"ReCompress_Videos/{clip}.avi", root / "puppet_mask" / clip
+        video.parent.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(parents=True)
+        write_video(av, video, frames, shape=SHAPE)
+        savemat(folder / "puppet_mask.mat", {"part_mask": np.dstack(masks[:-1])})
+    return root
+
+
+def test_the_clips_of_a_title_share_a_split(source):
+    test, development = (convert_videos.list_jhmdb(split, source) for split in convert_videos.JHMDB_SPLITS)
+    assert {title: len(files) for title, files in test.items()} == {"Eden": 2}
+    assert list(development) == ["dune_2"]
+
+
+def test_each_frame_is_converted_with_its_mask(source, scene, tmp_path):
+    convert_videos.main(["jhmdb_development", str(source), str(tmp_path)])
+    frames, masks = (
+        [np.asarray(Image.open(file)) for file in sorted(tmp_path.glob(f"{kind}/*/*.png"))]
+        for kind in ("images", "masks")
+    )
+    np.testing.assert_array_equal(masks, np.array(scene[1][:-1]) > 0)
+    closest = [np.abs(np.array(scene[0], float) - frame).mean(axis=(1, 2, 3)).argmin() for frame in frames]
+    assert closest == list(range(9))
+
+
+@pytest.mark.slow
+def test_only_the_flow_model_gets_flow_and_a_title_has_one_score(source, monkeypatch):
+    calls, call = [], Segmenter.__call__
+
+    def record(segmenter, *args, flow):
+        calls.append((segmenter.model.inputs.is_flow, flow and np.abs(flow.channels).mean()))
+        return call(segmenter, *args, flow=flow)
+
+    monkeypatch.setattr(Segmenter, "__call__", record)
+    monkeypatch.setattr(benchmark_jhmdb, "SPIXEL_COUNTS", [10])
+    rows = benchmark_jhmdb.main(["jhmdb", str(source), "--control=fast"])
+    fast, control, (_, near), (_, far) = calls[:4]
+    assert fast == control == (False, None)
+    assert far > 2 * near
+    methods = "SLIC", "fast", "control", "fast_flow", benchmark_jhmdb.WITH_GAP, "DIS"
+    assert [(row["video"], row["method"]) for row in rows] == [("Eden", method) for method in methods]
+
+
+def test_a_flow_model_is_rejected_as_the_control(source, capsys):
+    argv = ["jhmdb", str(source), "--control=fast_flow"]
+    assert "must not take flow" in fails_with(benchmark_jhmdb.main, argv, capsys)
+
+
+def test_the_plot_groups_the_titles_by_their_speed(tmp_path, monkeypatch):
+    monkeypatch.setattr(plot_speed, "N_GROUPS", 2)
+    rows = []
+    for speed in (4, 1, 3, 2):
+        rows.append({"video": speed, "method": "DIS", "measure": "speed", "score": speed})
+        scores = {"control": 0.5, "fast_flow": 0.5 + speed / 10, benchmark_jhmdb.WITH_GAP: 0.5}
+        for method, score in scores.items():
+            rows.append({"video": speed, "method": method, "measure": "object IoU at 10", "score": score})
+    write_csv(tmp_path / "jhmdb.csv", rows)
+    figure = plot_speed.main([str(tmp_path / "jhmdb.csv"), f"--out={tmp_path / 'speed.png'}"])
+    (default, *_), _ = figure.axes[0].containers
+    np.testing.assert_allclose(default.get_xydata(), [(1.5, 0.15), (3.5, 0.35)])
