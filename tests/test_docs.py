@@ -1,6 +1,7 @@
 """The commands, examples, links and figures in the documentation agree with the code."""
 
 import importlib
+import json
 import re
 import shlex
 from itertools import islice
@@ -177,6 +178,19 @@ def test_example_in_python(example, capsys):
         frames = make_clip.draw_video() if "horse.mp4" in example else make_clip.draw_clip()
         mask, (_, horse) = names["masks"][1] > 0, next(islice(frames, 1, None))
         assert (mask & horse).sum() / (mask | horse).sum() > 0.8
+
+
+@pytest.mark.slow
+def test_the_cells_of_the_notebook_run(monkeypatch):
+    notebook = REPO_ROOT / "demo/tour.ipynb"
+    cells = [cell for cell in json.loads(notebook.read_text())["cells"] if cell["cell_type"] == "code"]
+    assert notebook.stat().st_size < 1.5e6
+    assert all("image/png" in cell["outputs"][0]["data"] for cell in cells[1:])
+    monkeypatch.chdir("demo")
+    monkeypatch.setattr("matplotlib.pyplot.show", pytest.importorskip("matplotlib.pyplot").close)
+    exec("\n".join("".join(cell["source"]) for cell in cells), names := {})
+    first, last = (float(title.split()[-1]) for title in list(names["panels"])[1:])
+    assert last < 0.8 * first
 
 
 def test_the_masks_of_two_examples_are_checked():
