@@ -118,7 +118,7 @@ def draw_model(axes: Axes, model: FusionSSNModel, panels: dict[str, np.ndarray])
     motion = add_panel(axes, 5.8, upper, f"Motion $M$ ({N_FLOW_DESCRIPTORS}), on cells", panels["motion"])
     errors = add_panel(axes, 5.8, lower, f"Warping errors $E$ ({N_WARPING_DESCRIPTORS})", panels["errors"])
     detector = add_box(axes, 3.6, bottom, "Boundary\ndetector", FROZEN)
-    for node, label in ((unet, "$I$"), (flow, "DIS"), (errors, "$I^-, I, I^+$"), (detector, "$I$")):
+    for node, label in ((unet, "$I, y, x$"), (flow, "DIS"), (errors, "$I^-, I, I^+$"), (detector, "$I$")):
         add_arrow(axes, (start, node.left[1]), node.left, label=label)
     add_arrow(axes, flow.right, motion.left)
     add_arrow(axes, motion.bottom, errors.top)
