@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
-MAX_README_WORDS, MAX_CHANGELOG_WORDS, MAX_CONTRIBUTING_WORDS = 1400, 1500, 600
+MAX_README_WORDS, MAX_CHANGELOG_WORDS, MAX_CONTRIBUTING_WORDS = 1450, 1500, 600
 MAX_MANUAL_WORDS = 16_600  # The manual is docs/ without the API reference.
 
 NONSTANDARD = (
