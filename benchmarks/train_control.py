@@ -18,6 +18,7 @@ from lib import cli
 from lib.cli.types import existing_dir, non_negative_int, positive_int
 from lib.datasets.davis import DAVISDataset
 from lib.training import Recipe, RunSettings
+from lib.training.run_folder import find_resumable
 from train_optflow_composite_model import RECIPES
 
 
@@ -35,16 +36,18 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
     torch.manual_seed(recipe.seed)
     flow_model = lib.load_model("fast_flow").model
     names = "n_extra_features", "embedding_weight", "boundary_weight"
+    resume = find_resumable(args.out_dir) if args.resume else None
     start = lib.build_adapted_model(
         lib.load_model("fast"), **{name: getattr(flow_model, name) for name in names}
     )
     run = lib.build_run(
-        start,
-        lib.prepare_data(DAVISDataset(args.davis_root, args.davis_train_split), {}),
+        lib.load_model(resume) if resume else start,
+        lib.prepare_data(DAVISDataset(args.davis_root, args.davis_train_split), {}, resume=resume),
         recipe,
         RunSettings(out_dir=args.out_dir, n_workers=preset["nworkers"]),
         torch.device("cpu"),
         still_images=lib.BSDSDataset(args.bsds_root, "train", "val"),
+        resume=resume,
     )
     lib.train(run)
     lib.conclude(run, [])
@@ -63,6 +66,7 @@ def build_parser() -> argparse.ArgumentParser:
         "--train_iter", type=positive_int, default=RECIPES["cpu"]["train_iter"], help="number of steps"
     )
     parser.add_argument("--seed", type=non_negative_int, default=0, help="seed of the weights and the crops")
+    parser.add_argument("--resume", choices=["auto"], help="continue the run in --out_dir, if there is one")
     return parser
 
 

@@ -85,6 +85,8 @@ def test_the_control_trains_on_pasted_objects_without_flow(davis_root, bsds_root
     assert lib.load_model(tmp_path / "log/best_model.pth").model.n_extra_channels == 0
     crops = run.tasks[0].crops(run.data.train_set)
     assert max(crops[idx]["gt_labels"].max() for idx in range(48)) > 2  # The videos have at most two objects.
+    train_control.main([*data, f"--out_dir={tmp_path}/log", "--train_iter=2", "--resume=auto"])
+    assert lib.read_checkpoint(tmp_path / "log/last_model.pth")["step"] == 2
 
 
 def test_fast_flow_gets_as_many_superpixels_as_the_predecessor_has_produced(davis_root):
