@@ -1,7 +1,7 @@
 """Train the network that answers clicks in interactive segmentation, on the CPU.
 
 It trains on simulated clicks, in scenes that are generated from DUTS-TR, COCO MVal, and the training splits
-of BSDS500 and DAVIS. Held-out images of these sets choose the checkpoint. The defaults need 7 GB of memory.
+of BSDS500 and DAVIS. Held-out images of these sets choose the checkpoint. The defaults need 8 GB of memory.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def build_parser() -> cli.Parser:
     ):
         text = f"read {dataset} from the folder that contains {folders}"
         parser.add_argument(f"--{name}_root", type=existing_dir, required=True, metavar="DIR", help=text)
-    text = "generate this many training scenes; each takes about 0.4 seconds and 1.5 MB of memory"
+    text = "generate this many training scenes; each takes about 0.5 seconds and 2 MB of memory"
     parser.add_argument("--n_scenes", type=positive_int, default=3400, metavar="N", help=text)
     text = "train for this many steps"
     parser.add_argument("--train_iter", type=positive_int, default=12000, metavar="N", help=text)
