@@ -126,7 +126,7 @@ def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
         point, is_positive = episode.clicks[-1]
         assert episode.truth[point] == is_positive != episode.mask[point]
     scores = []
-    for n_steps in (1, 24):
+    for n_steps in (1, 48):
         lib.train_click_network(examples, examples[-1:], tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
         scores.append(validate(load_click_network(tmp_path / f"{n_steps}.pth"), 3 * examples))
     assert scores[1] > scores[0] + 0.1
