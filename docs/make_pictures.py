@@ -326,6 +326,7 @@ def make_clicks() -> None:
         image_rgb = read()
         mask = segmenter(image_rgb, 200).select(points)
         panel = np.where(mask[..., None], image_rgb, image_rgb // 4)
+        panel = draw_boundaries(panel, mask.astype(int), color=(255, 255, 255), width=2)
         rows, cols = np.indices(mask.shape)
         for row, col in points:
             for radius, color in ((9, (255, 255, 255)), (6, (40, 170, 40))):
