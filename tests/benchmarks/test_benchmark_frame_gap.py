@@ -11,7 +11,7 @@ from ssn_superpixels import Segmenter
 
 @pytest.mark.benchmark
 def test_only_the_flow_model_gets_flow_and_a_gap_lengthens_it(tmp_path, monkeypatch):
-    clip = draw_video(np.random.default_rng(0), np.linspace(-1, 1, 9), (96, 128), n_fish=2)
+    clip = draw_video(np.random.default_rng(0), np.linspace(-1, 1, 9), (120, 160), n_fish=2)
     frames, masks = zip(*clip, strict=True)
     (tmp_path / "Candela").mkdir()
     write_frames(tmp_path / "Candela/input", frames)
