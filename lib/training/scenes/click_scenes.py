@@ -24,8 +24,9 @@ _MOSAIC_TILES = 2, 2, 3  # per axis
 _MAX_PASTED, _PASTED_SIDES, _TOUCHING = 5, (20, 130), 0.5
 _COLLAGE_SIZES, _FOLLOWED_SIZES = (0.45, 1), (0.12, 0.45)  # as fractions of the image
 _ROUND = 0.3  # probability that a silhouette is an ellipse
-_N_PRODUCTS, _PRODUCT_SIDES = (1, 1, 1, 2, 3, 5), (0.2, 0.7)  # on a backdrop; one side, relative to the image
-_PRODUCT_CONTRASTS, _PRODUCT_OFFSET = (1, 1, 1, 0.6, 0.3), 0.1  # the deviation of one from the center
+_N_PRODUCTS, _PRODUCT_CONTRASTS = (1, 1, 1, 2, 3, 5), (1, 1, 1, 0.6, 0.3)  # of the objects on a backdrop
+# These are the size of a single object, and its deviation from the center, as fractions of the image.
+_PRODUCT_SIDES, _PRODUCT_OFFSET = (0.2, 0.7), 0.1
 _CUTOUT, _CUTOUT_SIZES = 0.2, (0.25, 0.9)  # probability that a silhouette replaces them, and its sizes
 _N_SCENERIES = 6  # Of this many images, the one with the plainest background is a scenery.
 _PAN_SPEEDS = 5, 2  # deviations of (dx, dy), in pixels per frame
