@@ -30,7 +30,8 @@ class Episode:
         self._regions, self._cues, self._rng = example.regions, cues, rng
         self._image_rgb = example.image_rgb
         label, other = rng.choice(len(example.odds), 2, p=example.odds)
-        if rng.random() < example.background_odds:  # It is wanted as a whole, and never with an object.
+        self.is_background = rng.random() < example.background_odds
+        if self.is_background:  # It is wanted as a whole, and never with an object.
             label = other = 0
         self.truth, self.mask = example.labels == label, np.zeros(example.labels.shape, bool)
         if example.propagated is not None and rng.random() < _PROPAGATED:
