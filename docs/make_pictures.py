@@ -318,7 +318,7 @@ def make_clicks() -> None:
     """Make `clicks.jpg`: objects selected with one or two clicks, which are shown as dots."""
     segmenter, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), []
     examples = (  # in the public domain or CC0
-        (astronaut, [(342, 135)]),
+        (astronaut, [(342, 135), (410, 385)]),
         (coffee, [(320, 190)]),
         (rocket, [(200, 320), (350, 322)]),
     )
