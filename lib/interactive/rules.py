@@ -22,8 +22,9 @@ _MAX_OCCLUSION = 0.15
 # the pixels have its color, up to an RGB distance of 70.
 _DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
 # A detail thus covers less than 0.01 % of an image. A first click on one, such as a nostril, selects the
-# object around it. If that would cover more than this fraction of the image, the detail itself is the object.
-_MAX_SURROUNDING = 0.5
+# object around it, if there is one. It must cover this fraction of the image, and at least half of its
+# outline must have this strength in the boundary map.
+_MIN_OBJECT_AREA, _MIN_OUTLINE_STRENGTH = 0.002, 0.01
 _FRAGMENT_PIXELS = 64  # A smaller component is a fragment.
 
 
@@ -42,7 +43,7 @@ def apply_click(
     click = clicks[-1]
     mask = change_regions(regions, before, click, logits)
     is_detail = _find_detail(regions, image_rgb, click.point)[1] < _DETAIL_FRACTION
-    if is_detail and (before.any() or mask.sum() > _MAX_SURROUNDING * regions.sizes.sum()):
+    if is_detail and (before.any() or not _is_object(regions, mask)):
         mask = before
     # Regions only change in the direction of the click, but the details of earlier clicks might not.
     mask = _set_details(regions, image_rgb, mask, clicks)
@@ -70,6 +71,14 @@ def change_regions(regions: ClickRegions, mask: np.ndarray, click: Click, logits
         return mask.copy()
     changed = regions.to_pixels(is_changed)
     return mask | changed if click.is_positive else mask & ~changed
+
+
+def _is_object(regions: ClickRegions, mask: np.ndarray) -> bool:
+    """Return False if a mask of whole regions is tiny, or an arbitrary part of a plain area."""
+    is_outline = np.not_equal(*(regions.coverage(mask) > 0)[regions.edges])
+    lengths, is_visible = regions.lengths[is_outline], regions.strengths[is_outline] >= _MIN_OUTLINE_STRENGTH
+    is_large = mask.sum() >= _MIN_OBJECT_AREA * regions.sizes.sum()
+    return bool(is_large and lengths[is_visible].sum() > lengths.sum() / 2)
 
 
 def _set_details(
