@@ -29,6 +29,7 @@ from benchmarks.benchmark_test_sets import (
     FLOW_MODEL,
     Score,
     average_frames,
+    load_models,
     match_count,
     print_table,
     score_speed,
@@ -41,7 +42,7 @@ from lib.evaluation.tables import Row, write_csv
 from lib.metrics import score_label_maps
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.sources import flows_of_images
-from ssn_superpixels import InputError, Segmenter
+from ssn_superpixels import Segmenter
 
 N_FRAMES = 3  # per clip
 SPIXEL_COUNTS = 10, 50
@@ -84,10 +85,7 @@ def main(argv: Sequence[str] | None = None) -> list[Row]:
     parser.add_argument("--scores", type=Path, help="write the scores of each title to this CSV file")
     args = parser.parse_args(argv)
 
-    checkpoints = {"fast": "fast", "control": args.control, FLOW_MODEL: FLOW_MODEL}
-    models = {name: Segmenter.from_checkpoint(path) for name, path in checkpoints.items() if path}
-    if args.control and models["control"].model.inputs.is_flow:
-        raise InputError(f"the control must not take flow, but {args.control} does")
+    models = load_models(args.control)
     rows: list[Row] = []
     for title, files in tqdm(list_jhmdb(args.split, args.source).items(), unit="title", disable=None):
         rows += average_frames(title, score_title(files, models))

@@ -36,7 +36,7 @@ from lib.encoding.motion import remove_camera_motion
 from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
-from ssn_superpixels import Segmenter, Superpixels
+from ssn_superpixels import InputError, Segmenter, Superpixels
 
 FLOW_MODEL = "fast_flow"
 MAX_FRAMES = 20
@@ -47,6 +47,15 @@ CLICK_COUNTS, N_CLICK_SPIXELS = (1, 3, 5), 200
 PREDECESSOR_SCALES = {53: (10.0, 1.5), 224: (2.5, 0.5)}
 
 Score = tuple[str, str, float]  # a method, a measure, and its value in one frame
+
+
+def load_models(control: Path | None) -> dict[str, Segmenter]:
+    """Return the models to compare, by name. Raises `InputError` if the control takes flow."""
+    checkpoints = {"fast": "fast", "control": control, FLOW_MODEL: FLOW_MODEL}
+    models = {name: Segmenter.from_checkpoint(path) for name, path in checkpoints.items() if path}
+    if control and models["control"].model.inputs.is_flow:
+        raise InputError(f"the control must not take flow, but {control} does")
+    return models
 
 
 def choose_frames(video: Video) -> list[int]:
@@ -183,9 +192,8 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> list[Row]:
     """Print a table, and return the scores of each video."""
     args = build_parser().parse_args(argv)
+    models = load_models(args.control)
     videos = read_videos(args.dataset, args.source)
-    checkpoints = {"fast": "fast", "control": args.control, FLOW_MODEL: FLOW_MODEL}
-    models = {name: Segmenter.from_checkpoint(path) for name, path in checkpoints.items() if path}
     predecessors = {}
     if args.predecessor:
         for count, scales in PREDECESSOR_SCALES.items():

@@ -7,6 +7,7 @@ import pytest
 from PIL import Image
 
 from benchmarks import benchmark_test_sets as benchmark, convert_videos
+from helpers import fails_with
 from scenes import make_clip
 
 SHAPE = 40, 60
@@ -105,3 +106,8 @@ def test_every_method_and_task_is_written_to_the_scores(tmp_path):
     assert scores["predecessor", "superpixels at 53"] == pytest.approx(53, rel=0.15)
     assert scores["fast_flow", "IoU after click 5"] > 0.85
     assert scores["fast_flow", "J"] > scores["copying", "J"]
+
+
+def test_a_flow_model_is_rejected_as_the_control(tmp_path, capsys):
+    argv = ["visal", str(tmp_path), "--control=fast_flow"]
+    assert "must not take flow" in fails_with(benchmark.main, argv, capsys)
