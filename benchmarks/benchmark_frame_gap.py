@@ -3,7 +3,7 @@
 A few evenly spaced annotated frames of each video count, which lie at least a gap away from its ends. The
 videos are shortened as in benchmark_own_videos.py. Scores are averaged within each video first.
 
-    python -m benchmarks.benchmark_frame_gap sbi2015 SBI2015_dataset --control log/best_model.pth
+    python -m benchmarks.benchmark_frame_gap sbi2015 SBI2015_dataset --control benchmarks/control.pth
 """
 
 import argparse

@@ -13,7 +13,7 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 Scores are averaged over the frames of a title, and then over the titles. Standard errors treat each title as
 one sample, because its clips show the same people. Those of the differences to `fast_flow` are paired.
 
-    python -m benchmarks.benchmark_jhmdb jhmdb JHMDB --control log/best_model.pth
+    python -m benchmarks.benchmark_jhmdb jhmdb JHMDB --control benchmarks/control.pth
 """
 
 import argparse

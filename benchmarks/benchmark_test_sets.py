@@ -12,7 +12,7 @@ Scores are averaged over the objects of a frame, then over the frames of a video
 Standard errors treat each video as one sample. Those of the differences to `fast_flow` are paired.
 The scores also hold the speed of the objects, for plot_speed.py.
 
-    python -m benchmarks.benchmark_test_sets segtrack SegTrackv2 --control log/best_model.pth
+    python -m benchmarks.benchmark_test_sets segtrack SegTrackv2 --control benchmarks/control.pth
 """
 
 import argparse

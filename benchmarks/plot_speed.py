@@ -3,7 +3,7 @@
 The inputs are the scores of benchmark_jhmdb.py and benchmark_test_sets.py. The titles of J-HMDB are sorted by
 their speed into groups of equal size, whose means have standard errors. Each other video is one point.
 
-    python -m benchmarks.plot_speed results/jhmdb.csv --videos results/segtrack.csv results/visal.csv
+    python -m benchmarks.plot_speed jhmdb.csv --videos segtrack.csv visal.csv
 """
 
 import argparse
