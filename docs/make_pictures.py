@@ -28,7 +28,7 @@ import inference_base_model
 import propagate_masks
 import segment
 import train_base_model
-from benchmarks.benchmark_extra_channels import BASELINE, Sample, drop_neighbors, read_frame, read_gray
+from benchmarks.benchmark_extra_channels import Sample, drop_neighbors, read_frame, read_gray
 from demo import make_cells
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir
@@ -53,6 +53,7 @@ DOCS_DIR = Path(__file__).parent
 DEMO_DIR = REPO_ROOT / "demo"
 HORSE_VIDEO = DEMO_DIR / "horse.mp4"
 DAVIS_SCORES = REPO_ROOT / "benchmarks/results/davis.csv"
+CONTROL_WEIGHTS = REPO_ROOT / "benchmarks/control.pth"
 
 GAP = 6  # pixels between two panels
 PANEL_SHAPE = 264, 440
@@ -173,15 +174,15 @@ def make_warping(davis_root: Path) -> None:
 
 
 def draw_flow_row(davis_root: Path) -> np.ndarray:
-    """Draw a typical frame of DAVIS 2016, and the errors on its object without and with optical flow."""
-    sample = read_davis_frame(davis_root, *find_frame(BASELINE, N_SPIXELS, quantile=0.5))
+    """Draw a typical frame of DAVIS 2016, and the errors of the control and of the flow model."""
+    sample = read_davis_frame(davis_root, *find_frame("control", N_SPIXELS, quantile=0.5))
     frame, flow, is_object = sample.image_rgb, sample.flow, sample.gt_labels
-    rgb = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS)(frame, N_SPIXELS)
+    control = Segmenter.from_checkpoint(CONTROL_WEIGHTS)(frame, N_SPIXELS)
     guided = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)(frame, N_SPIXELS, flow=flow)
     box = _frame_object(is_object)
     panels = {
         "DAVIS frame and optical flow (detail)": _with_inset(frame[box], draw_flow(flow.channels)[box]),
-        "Ours, RGB only (errors in red)": draw_errors(frame[box], rgb.labels[box], is_object[box]),
+        "Control, RGB only (errors in red)": draw_errors(frame[box], control.labels[box], is_object[box]),
         "Ours, RGB + flow": draw_errors(frame[box], guided.labels[box], is_object[box]),
     }
     return _named_row(panels)
