@@ -9,10 +9,12 @@ their speed into groups of equal size, whose means have standard errors. Each ot
 import argparse
 import csv
 from collections.abc import Sequence
+from itertools import cycle
 from pathlib import Path
 
 import numpy as np
 from matplotlib.figure import Figure
+from matplotlib.ticker import FixedLocator, LogLocator
 
 from benchmarks.benchmark_jhmdb import WITH_GAP
 from benchmarks.benchmark_test_sets import FLOW_MODEL
@@ -22,6 +24,7 @@ from lib.outputs.plots import save_figure
 
 N_SPIXELS, N_GROUPS = 10, 6
 LINEAR_GAIN = 0.1  # Beyond it, the axis is logarithmic, because single videos gain far more than the others.
+GAIN_TICKS = -0.5, -0.2, -0.1, -0.05, 0, 0.05, 0.1, 0.2, 0.5
 NAMES = {"segtrack": "SegTrack v2", "visal": "ViSal"}
 
 
@@ -38,8 +41,10 @@ def read_gains(path: Path, method: str) -> np.ndarray:
 
 def plot_gains(titles: Path, videos: Sequence[Path]) -> Figure:
     """Return the figure for the scores of J-HMDB and of further sets of videos."""
-    figure = Figure(figsize=(7, 4), layout="constrained")
+    figure = Figure(figsize=(7, 4.5), layout="constrained")
     axes = figure.subplots()
+    axes.set_xscale("log")
+    axes.set_yscale("symlog", linthresh=LINEAR_GAIN, linscale=2)
     axes.axhline(0, color="gray", linewidth=0.8)
     for method in (FLOW_MODEL, WITH_GAP):
         gains = read_gains(titles, method)
@@ -48,15 +53,16 @@ def plot_gains(titles: Path, videos: Sequence[Path]) -> Figure:
         means = [each[:, 1].mean() for each in groups]
         errors = [standard_error(each[:, 1].tolist()) or 0 for each in groups]
         axes.errorbar(speeds, means, errors, marker="o", capsize=3, label=f"J-HMDB, {method}")
-    for path in videos:
-        axes.plot(*read_gains(path, FLOW_MODEL).T, "x", label=f"a video of {NAMES.get(path.stem, path.stem)}")
-    axes.set_xscale("log")
-    axes.set_yscale("symlog", linthresh=LINEAR_GAIN, linscale=2)
+    for path, marker in zip(videos, cycle("x^")):
+        label = f"a video of {NAMES.get(path.stem, path.stem)}, {FLOW_MODEL}"
+        axes.plot(*read_gains(path, FLOW_MODEL).T, marker, color="0.45", fillstyle="none", label=label)
+    axes.yaxis.set_major_locator(FixedLocator(GAIN_TICKS))
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     for axis in (axes.xaxis, axes.yaxis):
         axis.set_major_formatter("{x:g}")
     axes.set_xlabel("speed of the objects relative to the camera, in pixels per frame")
     axes.set_ylabel(f"gain in object IoU at {N_SPIXELS} superpixels")
-    axes.legend()
+    figure.legend(loc="outside upper center", ncols=2, frameon=False)
     return figure
 
 
