@@ -1,7 +1,5 @@
 """J-HMDB is read in its official layout, and evaluated by the documented protocol."""
 
-import csv
-
 import av
 import numpy as np
 import pytest
@@ -94,16 +92,6 @@ def test_the_plot_groups_the_titles_by_their_speed(tmp_path, monkeypatch):
     figure = plot_speed.main([str(tmp_path / "jhmdb.csv"), f"--out={tmp_path / 'speed.png'}"])
     (default, *_), _ = figure.axes[0].containers
     np.testing.assert_allclose(default.get_xydata(), [(1.5, 0.15), (3.5, 0.35)])
-
-
-def test_the_manual_gives_the_means_of_the_stored_scores(capsys):
-    with (REPO_ROOT / "benchmarks/results/jhmdb.csv").open() as file:
-        rows = [row for row in csv.DictReader(file) if row["measure"] != "speed"]
-    benchmark_test_sets.print_table([row | {"score": float(row["score"])} for row in rows])
-    scores = [line.split("|")[3] for line in capsys.readouterr().out.splitlines()[2:]]
-    page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
-    assert len(scores) == 10
-    assert [score for score in scores if score not in page] == []
 
 
 def test_the_stored_control_is_an_adapted_model():

@@ -1,0 +1,76 @@
+"""Each row of the tables of the test videos follows from the stored scores of the single videos."""
+
+import csv
+from functools import cache
+
+import numpy as np
+import pytest
+from scipy.stats import sem
+
+from lib.cli import REPO_ROOT
+
+GAIN = "gain"  # of `fast_flow` over the control
+BOTH = "segtrack", "visal"
+
+
+def columns(datasets, measure, counts):
+    return [(dataset, f"{measure} {count}") for dataset in datasets for count in counts]
+
+
+JHMDB = columns(["jhmdb"], "object IoU at", [10, 50])
+SUPERPIXELS = columns(BOTH, "object IoU at", [10, 50, 200])
+CLICKS = columns(BOTH, "IoU after click", [1, 3, 5])
+PROPAGATION = [(dataset, measure) for dataset in BOTH for measure in "JF"]
+HEADLINE = JHMDB + columns(BOTH, "object IoU at", [50])
+
+# Each table has its columns, and the text with which the title of each method's row ends.
+MODELS = {"fast": "`fast`", "control": "control", "fast_flow": "`fast_flow`"}
+JHMDB_ROWS = {"control": "#the-control)", "fast_flow with a gap of 4": "--frame_gap 4`"}
+TABLES = {
+    "J-HMDB": (JHMDB, {"SLIC": "SLIC", **MODELS, GAIN: "over the control", **JHMDB_ROWS}),
+    "superpixels": (SUPERPIXELS, {"SLIC": "SLIC", **MODELS, GAIN: "over<br>the control"}),
+    "clicks": (CLICKS, MODELS),
+    "propagation": (PROPAGATION, {"copying": "copying the mask", "fast_flow": "`fast_flow`"}),
+}
+
+
+@cache
+def read_scores(dataset):
+    """Return the score of each video, by measure and method."""
+    scores = {}
+    with (REPO_ROOT / f"benchmarks/results/{dataset}.csv").open(encoding="utf-8") as file:
+        for row in csv.DictReader(file):
+            scores.setdefault((row["measure"], row["method"]), {})[row["video"]] = float(row["score"])
+    return scores
+
+
+def format_cell(dataset, measure, method):
+    scores = read_scores(dataset)
+    if method != GAIN:
+        values = list(scores[measure, method].values())
+        return f"{np.mean(values):.3f} ± {sem(values):.3f}"
+    control = scores[measure, "control"]
+    gains = [score - control[video] for video, score in scores[measure, "fast_flow"].items()]
+    return f"{np.mean(gains):+z.3f} ± {sem(gains):.3f}".replace("+0.000", "0.000")
+
+
+@pytest.mark.parametrize(("dataset", "n_videos"), [("jhmdb", 219), ("segtrack", 10), ("visal", 17)])
+def test_every_method_has_a_score_for_every_video(dataset, n_videos):
+    assert {len(videos) for videos in read_scores(dataset).values()} == {n_videos}
+
+
+@pytest.mark.parametrize("table", TABLES)
+def test_the_rows_of_the_manual(table):
+    page, (table_columns, titles) = (REPO_ROOT / "docs/results.md").read_text("utf-8"), TABLES[table]
+    for method, title in titles.items():
+        cells = [format_cell(*column, method) for column in table_columns]
+        assert page.count(f"{title} | {' | '.join(cells)} |\n") == 1, (method, cells)
+
+
+def test_the_rows_of_the_readme():
+    page = (REPO_ROOT / "README.md").read_text("utf-8").replace("**", "")
+    titles = {"SLIC": "SLIC", **MODELS, "control": "without motion", GAIN: "over the control"}
+    for method, title in titles.items():
+        cells = [format_cell(*column, method) for column in HEADLINE]
+        cells = cells if method == GAIN else [cell.split()[0] for cell in cells]
+        assert f"{title} | {' | '.join(cells)} |\n" in page, (method, cells)
