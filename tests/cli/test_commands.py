@@ -15,7 +15,7 @@ from lib import cli
 from lib.cli.options import add_fields, read_fields
 from lib.cli.types import FLAG, count_range, existing_dir, number, port_int
 from lib.runtime.errors import InputError, RunError
-from lib.runtime.notices import RESULT, quiet
+from lib.runtime.notices import RESULT
 from lib.training import CountRange, Recipe
 from ssn_superpixels import __version__
 
@@ -144,10 +144,7 @@ def test_quiet_run_logs_results(argv, shown, monkeypatch, capsys):
         logging.info("step 1")
         logging.log(RESULT, "ASA 0.9")
 
-    try:
-        assert run(main) == 0
-    finally:
-        quiet.clear()
+    assert run(main) == 0
     assert capsys.readouterr().out.splitlines() == shown
 
 
