@@ -169,7 +169,7 @@ def ids_of_keyframes(draw):
 def test_annotated_pixels_return_unchanged(kind, frames, partial):
     assume(not is_ambiguous(kind, frames))
     shutil.rmtree(FOLDER, ignore_errors=True)
-    masks, rng = [np.uint8([0, *ids])[MASK] for ids in frames], np.random.default_rng(frames)
+    masks, rng = [np.uint8([0, *ids])[MASK] for ids in frames], np.random.default_rng(np.ravel(frames))
     for idx, mask in enumerate(masks):
         save(f"{idx:05}.png", mask, make_palette(kind, mask, rng))
     np.testing.assert_array_equal(list(read(partial=partial).values()), masks)

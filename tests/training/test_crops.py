@@ -55,7 +55,7 @@ def test_the_cache_is_limited_in_bytes(kinds, is_cached, bsds_root, monkeypatch,
     monkeypatch.setattr("lib.training.crops.start_loader", lambda *_, **__: iter([{}]))
     recipe = Recipe(crop_size=32, batch_size=1, n_steps=1)
     crops = {"features": (partial(TrainingCrops, recipe=recipe), 1)}
-    next(training_batches(BSDSDataset(bsds_root, "train"), crops, recipe, RunSettings(), CPU))
+    next(training_batches(BSDSDataset(bsds_root, "train"), crops, recipe, RunSettings(n_workers=0), CPU))
     assert ("held in memory" in caplog.text) == is_cached
 
 
