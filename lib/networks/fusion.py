@@ -1,6 +1,7 @@
 """The network that fuses extra channels with a frozen base model, or adapts that model to a domain."""
 
 from itertools import pairwise
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -10,7 +11,23 @@ from lib.networks.detector import ContourNetwork
 from lib.networks.layers import ConvBlock, upsample_cropped
 from lib.networks.registry import register_architecture
 
-INPUT_STRIDES = (1, 1, 1, 4, 8, 16)  # of the maps that every fusion network takes
+INPUT_STRIDES = (1, 1, 1, 4, 8, 16)  # of the fields of `FusionInputs`
+
+
+class FusionInputs(NamedTuple):
+    """The maps that every fusion network takes, in the order of its arguments."""
+
+    descriptors: Tensor  # (B, n_descriptors, H, W): of the extra channels
+    features: Tensor  # (B, n_base_features + 3, H, W): learned features and scaled colors of the base model
+    rgb_contours: Tensor  # (B, 1, H, W): boundary map of the detector
+    resnet_4: Tensor  # (B, C, H / 4, W / 4): features of the detector's backbone
+    resnet_8: Tensor
+    resnet_16: Tensor
+
+    @property
+    def pyramid(self) -> list[Tensor]:
+        """The features of the backbone, from fine to coarse."""
+        return [self.resnet_4, self.resnet_8, self.resnet_16]
 
 
 @register_architecture("unet", is_fusion=True)
