@@ -324,9 +324,9 @@ def test_the_recipe_trains_on_slow_and_on_fast_motion(monkeypatch):
 def test_the_objects_of_a_slow_scene_differ_in_speed(monkeypatch):
     scene, speeds, ratios = make_scene(), [], []
     for seed in range(6):
-        monkeypatch.setattr(synthetic_motion, "_TOUCHING", 0)
+        rng, style = np.random.default_rng(seed), synthetic_motion.Style(touching=0)
         monkeypatch.setattr(synthetic_motion, "paste", paste := Mock())
-        synthetic_motion.paste_objects(None, scene, lambda: scene, np.random.default_rng(seed), is_slow=True)
+        synthetic_motion.paste_objects(None, scene, lambda: scene, rng, style, is_slow=True)
         paths = [call.args[2] for call in paste.call_args_list]
         speeds += (own := [np.linalg.norm(path[2] - path[1]) for path in paths])
         ratios.append(max(own) / min(own))

@@ -4,7 +4,8 @@ Each scene has three frames, of which the middle one is annotated. The flow is u
 frames, so it has the artifacts of real flow. Positions here are (x, y), and displacements are (dx, dy).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import cv2
 import numpy as np
@@ -30,9 +31,6 @@ from lib.training.scenes.clips import (
 
 MIN_SIDE = 32  # pixels; smaller images leave no room for motion
 _MIN_AREA, _MAX_AREA = 0.003, 0.45  # of a moving segment, as a fraction of the image
-# Speeds are ranges in pixels per frame. The objects of a fast scene share a typical speed, and each object of
-# a slow scene has its own.
-_FAST_SPEEDS, _SLOW_SPEEDS = (0.8, 16.0), (0.1, 4.0)
 _FIXED_CAMERA = 0.5  # probability in slow motion
 _TIMES = -1, 0, 1
 _COMPRESSED, _QUALITIES = 0.7, (40, 96)  # probability of JPEG compression, and the range of its quality
@@ -42,14 +40,49 @@ _EXACT_FLOW = 0.3  # probability of their true flow; otherwise, the network woul
 _MAX_HOLES, _HOLE_RADII = 6, (3, 24)  # Lengths are ranges in pixels.
 _MAX_BARS, _BAR_WIDTHS = 4, (3, 13)
 
-_N_PASTED, _PASTED_SIDES = (3, 8), (16, 130)  # ranges of the number of objects, and of the root of their area
-# These are the probabilities that a pasted object is a copy of the previous one, that it touches or crosses
-# the previous one, and that it has the texture of the still image.
-_TWIN, _TOUCHING, _RETEXTURED = 0.4, 0.35, 0.25
+_WAVE_SPEEDS = 0.15, 0.8  # range, relative to the speed of the objects
+_MAX_WAVE_SPEED, _MAX_WAVE_KNOTS = (
+    4,
+    24,
+)  # Objects above this speed, in pixels per frame, get no faster waves.
+_CROWD_SPREAD = 70  # pixels; standard deviation of the distance between two camouflaged objects
 _SPRITE_MARGIN = 8  # pixels around an object, into which it may deform
 
 _SLOWDOWNS = 3, 25  # range of the factor by which the motion of a real frame is slowed
 _ON_THE_SPOT = 0.4  # probability that its objects only deform in front of a fixed camera, as a speaker does
+
+
+class Style(NamedTuple):
+    """The number, the placement and the speed of the objects in a scene. Ranges exclude their upper end."""
+
+    # Speeds are ranges in pixels per frame. The objects of a fast scene share a typical speed, and each
+    # object of a slow scene has its own.
+    fast_speeds: tuple[float, float] = 0.8, 16.0
+    slow_speeds: tuple[float, float] = 0.1, 4.0
+    n_moved: tuple[int, int] = 1, 4
+    n_camouflaged: tuple[int, int] = 1, 2
+    n_pasted: tuple[int, int] = 3, 8
+    pasted_sides: tuple[float, float] = 16, 130  # range of the root of the area, in pixels
+    twin: float = 0.4  # probability that a pasted object is a copy of the previous one
+    touching: float = 0.35  # probability that it touches or crosses the previous one
+    retextured: float = 0.25  # probability that it has the texture of the still image
+    is_independent: bool = False  # If False, a pasted object roughly follows the one that it touches.
+    has_waves: bool = False  # in the background
+
+
+SPARSE = Style()
+CROWD = Style(
+    fast_speeds=(1.0, 10.0),
+    slow_speeds=(0.3, 4.0),
+    n_moved=(4, 8),
+    n_camouflaged=(4, 8),
+    n_pasted=(6, 11),
+    pasted_sides=(45, 190),
+    twin=0.6,
+    touching=0.8,
+    retextured=0.4,
+    is_independent=True,
+)
 
 
 def paste_objects(
@@ -57,6 +90,7 @@ def paste_objects(
     still: SegmentedImage,
     draw_frame: Callable[[], SegmentedImage],
     rng: np.random.Generator,
+    style: Style = SPARSE,
     *,
     is_slow: bool = False,
 ) -> SegmentedImage:
@@ -65,6 +99,8 @@ def paste_objects(
     if frame is None:
         camera_speed = rng.choice([0, 0, 0.3, 1] if is_slow else [0, 0, 1, 3])
         motion = camera_speed * draw_motion(tuple(size[::-1]), size / 2, rng.choice([0, 0.3]), rng)
+        if style.has_waves:
+            motion += _draw_waves(motion.shape[:2], 0.8 if is_slow else 3, rng)
         frames = [warp(still.image_rgb, time * motion) for time in _TIMES]
         labels = np.zeros(size[::-1], np.uint8)
     else:
@@ -73,40 +109,49 @@ def paste_objects(
         labels = renumber(frame.annotations[0].clip(min=0)).astype(np.uint16)
     clip = film(Clip(frames, [labels] * len(_TIMES)), size, rng, pace=0.05 if is_slow else 1)
 
-    speed, first_label = draw_log_uniform(*_FAST_SPEEDS, rng), int(labels.max()) + 1
+    speed, first_label = draw_log_uniform(*style.fast_speeds, rng), int(labels.max()) + 1
     sprite, path, pace = None, None, 1.0
-    for label in range(first_label, first_label + rng.integers(*_N_PASTED)):
+    for label in range(first_label, first_label + rng.integers(*style.n_pasted)):
         if is_slow:
-            speed = draw_log_uniform(*_SLOW_SPEEDS, rng)
-            pace = speed / _SLOW_SPEEDS[1]
-        if sprite is None or rng.random() >= _TWIN:
-            sprite = _cut_out(draw_frame(), still.image_rgb, pace, rng)
-        side = draw_log_uniform(*_PASTED_SIDES, rng)
-        if path is not None and rng.random() < _TOUCHING:
-            path = path + rng.normal(0, side / 2, 2) + walk(rng, speed / 3, len(_TIMES), 2)
-        else:
+            speed = draw_log_uniform(*style.slow_speeds, rng)
+            pace = speed / style.slow_speeds[1]
+        if sprite is None or rng.random() >= style.twin:
+            sprite = _cut_out(draw_frame(), still.image_rgb, pace, rng, style)
+        side = draw_log_uniform(*style.pasted_sides, rng)
+        if path is None or rng.random() >= style.touching:
             path = size * rng.uniform(0.1, 0.9, 2) + walk(rng, speed, len(_TIMES), 2)
+        elif style.is_independent:
+            center = rng.normal(path[1], side / 2).clip(0.1 * size, 0.9 * size)
+            path = center + walk(rng, speed, len(_TIMES), 2)
+        else:
+            path = path + rng.normal(0, side / 2, 2) + walk(rng, speed / 3, len(_TIMES), 2)
         if sprite is not None:
             paste(clip, sprite, path, side, label, rng, pace=pace)
     return _with_flow(degrade(clip, rng).frames, clip.labels[1].astype(np.int32), rng)
 
 
 def move_objects(
-    image_rgb: np.ndarray, segments: np.ndarray, rng: np.random.Generator, *, is_slow: bool = False
+    image_rgb: np.ndarray,
+    segments: np.ndarray,
+    rng: np.random.Generator,
+    style: Style = SPARSE,
+    *,
+    is_slow: bool = False,
 ) -> SegmentedImage:
-    """Move one to three segments against the background, which gets the label 0.
+    """Move a few segments against the background, which gets the label 0.
 
     They may have holes, and pass behind bars. If no segment has a suitable size, only the background moves.
     """
-    chosen = choose_segments(segments, rng)
+    chosen = choose_segments(segments, rng, style)
     if len(chosen) == 0:
         return move_background(image_rgb, rng)
     shape, middle = segments.shape, np.divide(segments.shape[::-1], 2)
-    speed = draw_log_uniform(*(_SLOW_SPEEDS if is_slow else _FAST_SPEEDS), rng)
+    speed = draw_log_uniform(*(style.slow_speeds if is_slow else style.fast_speeds), rng)
     camera = speed * rng.uniform(0, 1.2) * draw_motion(shape, middle, 0, rng)
     camera += speed * rng.uniform(0, 0.12) * draw_motion(shape, middle, 0.7, rng)  # mild parallax
     if is_slow and rng.random() < _FIXED_CAMERA:
         camera[:] = 0
+    flow = camera + _draw_waves(shape, speed, rng) if style.has_waves else camera  # of the background
 
     is_object = np.isin(segments, chosen)
     background, inside = _inpaint(image_rgb, is_object), np.argwhere(is_object)[:, ::-1]
@@ -116,7 +161,7 @@ def move_objects(
         center = np.argwhere(segments == segment).mean(axis=0)[::-1]
         mask = (segments == segment) & is_solid
         labels[mask] = label
-        speed = draw_log_uniform(*_SLOW_SPEEDS, rng) if is_slow else speed
+        speed = draw_log_uniform(*style.slow_speeds, rng) if is_slow else speed
         motion = speed * rng.uniform(0.5, 1.3) * draw_motion(shape, center, rng.uniform(0, 0.6), rng)
         layers.append((image_rgb, mask.astype(np.float32), motion + camera if rng.random() < 0.5 else motion))
     if rng.random() < _WITH_BARS:  # Like a fence, they belong to the background.
@@ -129,7 +174,7 @@ def move_objects(
     for time in _TIMES:
         # The middle frame keeps the real surroundings of the boundaries.
         frame = (
-            warp(background, time * camera) if time else np.where(is_object[..., None], background, image_rgb)
+            warp(background, time * flow) if time else np.where(is_object[..., None], background, image_rgb)
         )
         for texture, opacity, motion in layers:
             alpha = warp(opacity, time * motion)
@@ -139,24 +184,37 @@ def move_objects(
     scene = _with_flow([add_noise(frame, deviation, rng) for frame in frames], labels, rng)
     if rng.random() >= _EXACT_FLOW:
         return scene
-    flow = camera
     for _, opacity, motion in layers:
         flow = np.where(opacity[..., None] > 0.5, motion, flow)
     return scene._replace(extra=np.dstack([flow[..., ::-1], -flow[..., ::-1]]).astype(np.float32))
 
 
-def move_camouflaged(image_rgb: np.ndarray, mask: np.ndarray, rng: np.random.Generator) -> SegmentedImage:
-    """Move a silhouette, given as a mask of any size, that has the texture of the background."""
-    segments = np.zeros(image_rgb.shape[:2], np.int32)
-    if mask.any():
-        silhouette = mask[mask.any(axis=1)][:, mask.any(axis=0)].astype(np.float32)
-        size = np.minimum(np.multiply(silhouette.shape, rng.uniform(0.3, 1.1)), segments.shape)
-        height, width = np.ceil(size).astype(int)
-        top, left = rng.integers(np.subtract(segments.shape, (height, width)), endpoint=True)
-        segments[top : top + height, left : left + width] = cv2.resize(silhouette, (width, height)) > 0.5
-    shift = rng.integers(-60, 60, size=2) if rng.random() < 0.5 else (0, 0)
-    texture = np.roll(image_rgb, shift, axis=(0, 1))
-    return move_objects(np.where(segments[..., None] > 0, texture, image_rgb), segments, rng)
+def move_camouflaged(
+    image_rgb: np.ndarray,
+    masks: Sequence[np.ndarray],
+    rng: np.random.Generator,
+    style: Style = SPARSE,
+    *,
+    is_slow: bool = False,
+) -> SegmentedImage:
+    """Move overlapping silhouettes, given as masks of any size, that have the texture of the background."""
+    segments, painted, center = np.zeros(image_rgb.shape[:2], np.int32), image_rgb, None
+    for label, mask in enumerate(sorted(masks, key=np.count_nonzero, reverse=True), 1):
+        if mask.any():
+            silhouette = mask[mask.any(axis=1)][:, mask.any(axis=0)].astype(np.float32)
+            size = np.minimum(np.multiply(silhouette.shape, rng.uniform(0.3, 1.1)), segments.shape)
+            height, width = np.ceil(size).astype(int)
+            last_corner = np.subtract(segments.shape, (height, width))
+            if center is None:  # The smaller silhouettes gather in front of the first one.
+                top, left = rng.integers(last_corner, endpoint=True)
+                center = np.add((top, left), size / 2)
+            else:
+                top, left = rng.normal(center - size / 2, _CROWD_SPREAD).astype(int).clip(0, last_corner)
+            box = segments[top : top + height, left : left + width]
+            box[cv2.resize(silhouette, (width, height)) > 0.5] = label
+        shift = rng.integers(-60, 60, size=2) if rng.random() < 0.5 else (0, 0)
+        painted = np.where(segments[..., None] == label, np.roll(image_rgb, shift, axis=(0, 1)), painted)
+    return move_objects(painted, segments, rng, style, is_slow=is_slow)
 
 
 def move_background(image_rgb: np.ndarray, rng: np.random.Generator) -> SegmentedImage:
@@ -199,8 +257,8 @@ def estimate_again(frame: SegmentedImage, rng: np.random.Generator) -> Segmented
     return _with_flow([previous, frame.image_rgb, following], frame.annotations[0], rng)
 
 
-def choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Draw up to three labels. Segments along the image border are rarely objects, and less likely."""
+def choose_segments(segments: np.ndarray, rng: np.random.Generator, style: Style = SPARSE) -> np.ndarray:
+    """Draw a few labels. Segments along the image border are rarely objects, and less likely."""
     labels, sizes = np.unique(segments[segments >= 0], return_counts=True)
     fits = (sizes > _MIN_AREA * segments.size) & (sizes < _MAX_AREA * segments.size)
     labels, odds = labels[fits], np.sqrt(sizes[fits])
@@ -208,12 +266,12 @@ def choose_segments(segments: np.ndarray, rng: np.random.Generator) -> np.ndarra
         return labels
     border = np.concatenate([segments[0], segments[-1], segments[:, 0], segments[:, -1]])
     odds[(border == labels[:, None]).mean(axis=1) > 0.08] *= 0.15
-    n_chosen = min(len(labels), int(rng.integers(1, 4)))
+    n_chosen = min(len(labels), int(rng.integers(*style.n_moved)))
     return rng.choice(labels, n_chosen, replace=False, p=odds / odds.sum())
 
 
 def _cut_out(
-    frame: SegmentedImage, texture: np.ndarray, pace: float, rng: np.random.Generator
+    frame: SegmentedImage, texture: np.ndarray, pace: float, rng: np.random.Generator, style: Style
 ) -> Clip | None:
     """Return an object of a frame as a sprite that deforms at a `pace`; None if the frame has no object."""
     labels = frame.annotations[0]
@@ -226,13 +284,19 @@ def _cut_out(
         for start, length in ((top, height), (left, width))
     )
     mask, image_rgb = mask[box], frame.image_rgb[box]
-    if rng.random() < _RETEXTURED:
+    if rng.random() < style.retextured:
         image_rgb = cv2.resize(texture, mask.shape[::-1])
     image_rgb = recolor(SegmentedImage(frame.name, image_rgb, []), rng).image_rgb
     motion = draw_motion(mask.shape, np.divide(mask.shape[::-1], 2), rng.uniform(0, 2), rng, max_knots=7)
     motion *= pace
     frames = [warp(image_rgb, time * motion) for time in _TIMES]
     return Clip(frames, [warp(mask, time * motion, cv2.INTER_NEAREST) for time in _TIMES])
+
+
+def _draw_waves(shape: tuple[int, ...], speed: float, rng: np.random.Generator) -> np.ndarray:
+    """Return the displacement (H, W, 2) of waves behind objects that move at about this speed."""
+    deviation = min(speed, _MAX_WAVE_SPEED) * rng.uniform(*_WAVE_SPEEDS)
+    return deviation * draw_motion(shape, np.divide(shape[::-1], 2), 1, rng, max_knots=_MAX_WAVE_KNOTS)
 
 
 def _draw_holes(shape: tuple[int, ...], points: np.ndarray, rng: np.random.Generator) -> np.ndarray:

@@ -1,0 +1,59 @@
+"""The motion that two channels of a flow model's embedding learn; see `lib.losses.motion_loss`.
+
+It is averaged from the network's own input, so it needs no true flow, and is as sharp as the annotation.
+"""
+
+import numpy as np
+import torch
+from skimage import measure
+from torch import Tensor
+
+from lib.datasets.base import renumber
+from lib.encoding.descriptors import N_FLOW_DESCRIPTORS
+
+N_MOTION_FEATURES = 2  # These last channels of the embedding learn (dy, dx).
+# A pixel belongs to another object if it moves across or against its segment at this speed. The fastest
+# objects have a speed of about 1. A lower limit would split off more limbs.
+_MAX_DEVIATION = 0.35
+_MIN_SPEED = 1e-6  # keeps the direction of a segment at rest finite
+
+
+def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: bool) -> Tensor:
+    """Return the mean motion of each pixel's object, or zero on the background.
+
+    Parameters
+    ----------
+    descriptors : Tensor, shape (D, H, W)
+        Input of a flow model, after any augmentation.
+    labels : ndarray, shape (H, W)
+        Ground truth, in which 0 is the background.
+    are_instances : bool
+        True if each label is known to be one object. Binary masks and classes join several objects, whose
+        motions would cancel. Each connected component is then averaged on its own, and pixels that move in
+        another direction keep their own motion.
+
+    Returns
+    -------
+    Tensor, shape (2, H, W)
+        The motion (dy, dx) relative to the camera, in the unit of the descriptors.
+    """
+    forward, backward, _ = descriptors[-N_FLOW_DESCRIPTORS:].split(2)
+    motion, objects = (forward - backward).numpy() / 2, labels.clip(min=0)
+    if are_instances:
+        return torch.from_numpy(_average(motion, objects) * (objects > 0))
+
+    components = measure.label(objects)
+    means = _average(motion, components)
+    direction = means / np.maximum(np.hypot(*means), _MIN_SPEED)
+    # The speed along the direction is ignored, because blurred flow is too slow near boundaries.
+    along = (motion * direction).sum(axis=0).clip(min=0)
+    follows = np.hypot(*(motion - along * direction)) < _MAX_DEVIATION
+    target = np.where(follows, _average(motion, components * follows), motion)
+    return torch.from_numpy(target * (objects > 0))
+
+
+def _average(motion: np.ndarray, segments: np.ndarray) -> np.ndarray:
+    """Replace the motion (2, H, W) of each pixel by the mean of its segment."""
+    segment_idx = renumber(segments)
+    sums = [np.bincount(segment_idx.ravel(), axis.ravel()) for axis in motion]
+    return (sums / np.bincount(segment_idx.ravel())).astype(np.float32)[:, segment_idx]
