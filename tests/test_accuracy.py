@@ -14,7 +14,7 @@ from skimage import data
 
 from lib.cli import REPO_ROOT
 from lib.encoding.motion import describe_flow
-from lib.legacy.rank_descriptors import describe_ranks
+from lib.legacy_stages.rank_descriptors import describe_ranks
 from lib.metrics import score_label_maps
 from lib.optflow.archive import FlowArchive
 from ssn_superpixels import Segmenter, Tracker, estimate_flow

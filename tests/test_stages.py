@@ -27,7 +27,7 @@ ENTRANCES = {
     ("layer", "lib.checkpoints.weights"),
     ("segmenter", "lib.files.images"),
     ("segmenter", "lib.checkpoints.weights"),
-    ("segmenter", "lib.legacy.stages"),
+    ("segmenter", "lib.legacy_stages.stages"),
 }
 
 
@@ -131,7 +131,7 @@ def test_only_earlier_checkpoints_call_functions_in_legacy(name, is_earlier):
         list(run_every_call(segmenter, **inputs))
         choose_factor(segmenter.model, (480, 854), 45)
     codes = [each.code for each in profile.getstats() if not isinstance(each.code, str)]
-    called = {code.co_name for code in codes if Path(code.co_filename).parent == LIB / "legacy"}
+    called = {code.co_name for code in codes if "legacy" in Path(code.co_filename).parent.name}
     called.remove("select_earlier_stages")  # The segmenter asks this function about every model.
     assert bool(called) == is_earlier, called
 

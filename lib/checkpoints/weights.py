@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from lib.checkpoints.legacy.arguments import upgrade_arguments
 from lib.checkpoints.state_dicts import describe_state_dict, reject_layer_state
 from lib.checkpoints.tensors import encode_safetensors, read_safetensors
 from lib.files.atomic import atomic_path
-from lib.legacy.checkpoints import upgrade_arguments
 from lib.networks.detector import ContourNetwork
 from lib.plan import MergeSettings
 from lib.preprocessing.network_input import InputScales, resolve_inputs

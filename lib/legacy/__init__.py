@@ -1,1 +1,1 @@
-"""What only programs, checkpoints and training runs of earlier versions need."""
+"""Functions that only programs for earlier versions call; see lib/runtime/moved_modules.py."""

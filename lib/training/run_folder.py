@@ -12,10 +12,10 @@ import numpy as np
 
 from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.files.atomic import atomic_path, name_failed_write, prepare_out_dir
-from lib.legacy.runs import upgrade_run
 from lib.outputs.plots import Curve, plot_curves, save_figure
 from lib.runtime.errors import DamagedFileError, InputError
 from lib.runtime.settings import has_type
+from lib.training.legacy.runs import upgrade_run
 
 logger = logging.getLogger(__name__)
 

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 import torch
 
+from lib.checkpoints.legacy.composite import CompositeSSNModel
 from lib.checkpoints.weights import load_model, shipped_weights
 from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS, N_FLOW_DESCRIPTORS
-from lib.legacy.composite import CompositeSSNModel
-from lib.legacy.crops import ExtraContourCrops
-from lib.legacy.tasks import GatedBoundaryTask
 from lib.losses import boundary_loss
 from lib.segmenter import Segmenter
 from lib.training import CountRange, Recipe, run_training
+from lib.training.legacy.crops import ExtraContourCrops
+from lib.training.legacy.tasks import GatedBoundaryTask
 from scenes import make_scenes
 
 ROWS, COLS = np.mgrid[:48, :68]

@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given, settings, strategies as st
 from skimage.measure import label
 
-from lib.legacy.fragments import dissolve_strips
+from lib.legacy_stages.fragments import dissolve_strips
 from lib.postprocessing.connectivity import find_components
 
 BLURRED_EDGE = np.repeat(np.uint8([20] * 20 + [50, 110, 190, 210] + [220] * 20), 3).reshape(1, -1, 3)

@@ -7,7 +7,7 @@ import pytest
 import torch
 from scipy.ndimage import gaussian_filter
 
-from lib.legacy.composite import CompositeSSNModel as LegacyComposite
+from lib.checkpoints.legacy.composite import CompositeSSNModel as LegacyComposite
 from lib.metrics import score_label_maps
 from lib.postprocessing.connectivity import find_components
 from lib.postprocessing.region_graph import Columns, build_region_graph

@@ -1,4 +1,4 @@
-"""All training scripts resume by the same rules, and only the runs of earlier versions need `lib/legacy`."""
+"""All training scripts resume by the same rules, and only the runs of earlier versions need the legacy folders."""
 
 import cProfile
 import pstats
@@ -41,17 +41,17 @@ def _in_folder_with_images(tmp_path, monkeypatch):
 
 
 def list_legacy_calls(main, argv):
-    """Return the functions in `lib/legacy` that a script calls. Imports do not count."""
+    """Return the functions in the legacy folders that a script calls. Imports do not count."""
     with cProfile.Profile(subcalls=False, builtins=False) as profile:
         main(argv)
     called = pstats.Stats(profile).stats
-    names = {name for file, _, name in called if Path(file).parent.name == "legacy"}
+    names = {name for file, _, name in called if "legacy" in Path(file).parent.name}
     names.discard("select_earlier_stages")  # The segmenter asks this function about every model.
     return {name for name in names if name[0].islower() or name[0] == "_"}
 
 
 def start_run(name, more_options=""):
-    """Train a new run, and check that it calls nothing in `lib/legacy`."""
+    """Train a new run, and check that it calls nothing in the legacy folders."""
     main, options = RUNS[name]
     called = list_legacy_calls(main, f"{options} {more_options}".split())
     # Two of the runs load an older checkpoint: the teacher `base`, or the model `small`.

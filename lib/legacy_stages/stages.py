@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from lib.checkpoints.legacy.composite import CompositeSSNModel
 from lib.encoding.encoder import Encoder, PixelMaps
-from lib.legacy.composite import CompositeSSNModel
-from lib.legacy.encoder import GatedEncoder
-from lib.legacy.fragments import dissolve_strips
+from lib.legacy_stages.encoder import GatedEncoder
+from lib.legacy_stages.fragments import dissolve_strips
 from lib.oversegmentation import Clustering
 from lib.plan import Area, Plan, Planner, choose_factor
 from lib.postprocessing.connectivity import find_components

@@ -12,7 +12,7 @@ class ExtraContourNetwork(nn.Module):
     """Predict object boundaries from extra channels, with a small U-Net [1]_.
 
     It takes `n_descriptors` unit-free descriptors, the RGB boundary map and the colors on a coarse grid; see
-    `lib.legacy.encoder.contour_network_input`. Before training, it finds no boundaries. If it is built
+    `lib.legacy_stages.encoder.contour_network_input`. Before training, it finds no boundaries. If it is built
     `with_foreground`, it also predicts which side of a boundary belongs to a moving object.
 
     References

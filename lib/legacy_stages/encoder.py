@@ -16,7 +16,7 @@ from lib.encoding.encoder import Described, Encoder, PixelMaps, collect_maps, fi
 from lib.encoding.guidance import Guidance, choose_cell_size, describe_channels
 from lib.encoding.motion import CameraFit, Motion, describe_flow
 from lib.encoding.strips import split_for_features
-from lib.legacy.rank_descriptors import NetworkInput, describe_ranks
+from lib.legacy_stages.rank_descriptors import NetworkInput, describe_ranks
 from lib.networks.layers import append_features
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
@@ -34,7 +34,7 @@ TRAINED_FIT = CameraFit(border_weight=0.0, curvature_penalty=0.0, n_l1_fits=sys.
 
 
 class GatedEncoder(Encoder):
-    """The encoder of `lib.legacy.composite.CompositeSSNModel`."""
+    """The encoder of `lib.checkpoints.legacy.composite.CompositeSSNModel`."""
 
     def describe(self, pictures: Sequence[Picture], plan: Plan) -> list[list[Described]]:
         return [[image] for group in super().describe(pictures, plan) for image in group]

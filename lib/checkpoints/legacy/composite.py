@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.legacy.boundary_network import ExtraContourNetwork
+from lib.checkpoints.legacy.boundary_network import ExtraContourNetwork
 from lib.networks.layers import resize_like
 from lib.preprocessing.network_input import Window
 from model import CompositeSSNModel as ReferenceComposite, FeatureExtractor, ModelInputs

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from lib.checkpoints.legacy import composite
 from lib.checkpoints.state_dicts import measure_published_sizes
-from lib.legacy import composite
 from model import CompositeSSNModel, SSNModel, SuperpixelModel
 
 

@@ -5,9 +5,9 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from lib.legacy.crops import DescribedCrops, ExtraContourCrops
 from lib.losses import boundary_loss
 from lib.training.crops import Batch, TrainingCrops
+from lib.training.legacy.crops import DescribedCrops, ExtraContourCrops
 from lib.training.optimizers import build_optimizers
 from lib.training.tasks import DENSE_RATE_FACTOR, Losses, SlicTask, Task
 

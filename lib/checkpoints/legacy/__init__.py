@@ -1,0 +1,1 @@
+"""The models that only checkpoints of earlier versions hold."""

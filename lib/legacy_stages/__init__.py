@@ -1,0 +1,1 @@
+"""The stages of the pipeline that only checkpoints of earlier versions run."""

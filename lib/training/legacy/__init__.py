@@ -1,0 +1,1 @@
+"""What only the training runs of earlier versions need to resume."""
