@@ -14,11 +14,10 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
 from lib.cli.options import REPO_ROOT
-from lib.encoding.descriptors import N_FLOW_DESCRIPTORS, N_WARPING_DESCRIPTORS
 from lib.encoding.motion import describe_flow
 from lib.encoding.warping import warping_errors
 from lib.files.images import read_image
-from lib.networks.fusion import FusionNetwork
+from lib.networks.fusion import N_FLOW_DESCRIPTORS, N_WARPING_DESCRIPTORS, FusionNetwork
 from lib.outputs.drawing import draw_boundaries, draw_flow
 from model import FusionSSNModel
 from ssn_superpixels import Segmenter

@@ -11,6 +11,10 @@ from lib.networks.detector import ContourNetwork
 from lib.networks.layers import ConvBlock, upsample_cropped
 from lib.networks.registry import register_architecture
 
+N_FLOW_DESCRIPTORS = 6  # the forward and the backward vector, and their lengths
+N_WARPING_DESCRIPTORS = 9  # precede the descriptors of flow, if a model takes the adjacent frames
+N_CHANNEL_DESCRIPTORS = 5  # for each scalar channel: its integrated steps, its normal, and the step strength
+
 INPUT_STRIDES = (1, 1, 1, 4, 8, 16)  # of the fields of `FusionInputs`
 
 
@@ -102,6 +106,13 @@ class FusionNetwork(nn.Module):
             x = up(skip + upsample_cropped(lateral(x), skip))
         x = self.from_pixels(pixels).add_(upsample_cropped(self.from_context(x), pixels))
         return self.output_conv(x.relu_())
+
+
+def count_descriptors(n_channels: int, *, is_flow: bool, with_neighbors: bool = False) -> int:
+    """Return the number of descriptors per pixel that a composite model takes for its extra channels."""
+    if is_flow:
+        return N_FLOW_DESCRIPTORS + (N_WARPING_DESCRIPTORS if with_neighbors else 0)
+    return n_channels * N_CHANNEL_DESCRIPTORS
 
 
 def make_blank_inputs(n_descriptors: int, n_base_features: int, size: int = 64) -> list[Tensor]:

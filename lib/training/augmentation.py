@@ -11,7 +11,7 @@ from PIL import Image
 from torch import Tensor
 
 from lib.datasets.base import SegmentedImage
-from lib.encoding.descriptors import N_FLOW_DESCRIPTORS
+from lib.networks.fusion import N_FLOW_DESCRIPTORS
 from lib.preprocessing.image import Neighbors
 from lib.preprocessing.resampling import resize_flow
 

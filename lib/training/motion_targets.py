@@ -9,7 +9,7 @@ from skimage import measure
 from torch import Tensor
 
 from lib.datasets.base import renumber
-from lib.encoding.descriptors import N_FLOW_DESCRIPTORS
+from lib.networks.fusion import N_FLOW_DESCRIPTORS
 
 N_MOTION_FEATURES = 2  # These last channels of the embedding learn (dy, dx).
 # A pixel belongs to another object if it moves across or against its segment at this speed. The fastest

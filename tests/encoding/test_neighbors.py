@@ -17,10 +17,9 @@ from demo.settings import SecondFile, Settings
 from helpers import agreement
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
-from lib.encoding.descriptors import N_WARPING_DESCRIPTORS
 from lib.encoding.motion import describe_flow
 from lib.encoding.warping import warping_errors
-from lib.networks.fusion import FusionNetwork
+from lib.networks.fusion import N_WARPING_DESCRIPTORS, FusionNetwork
 from lib.preprocessing.image import Neighbors, Picture
 from lib.training import Recipe, augmentation
 from lib.training.fusion_crops import FusionCrops

@@ -8,8 +8,8 @@ import torch
 
 from lib.checkpoints.legacy.composite import CompositeSSNModel
 from lib.checkpoints.weights import load_model, shipped_weights
-from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS, N_FLOW_DESCRIPTORS
 from lib.losses import boundary_loss
+from lib.networks.fusion import N_CHANNEL_DESCRIPTORS, N_FLOW_DESCRIPTORS
 from lib.segmenter import Segmenter
 from lib.training import CountRange, Recipe, run_training
 from lib.training.legacy.crops import ExtraContourCrops

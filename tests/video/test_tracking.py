@@ -12,8 +12,8 @@ from skimage.data import astronaut, gravel
 from skimage.measure import label
 
 from helpers import agreement
-from lib.encoding.descriptors import N_CHANNEL_DESCRIPTORS
 from lib.hierarchy import Hierarchy
+from lib.networks.fusion import N_CHANNEL_DESCRIPTORS
 from lib.optflow.consistency import NO_PIXEL, find_origins
 from lib.preprocessing.network_input import InputScales
 from lib.runtime.errors import InputError

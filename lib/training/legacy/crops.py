@@ -16,13 +16,13 @@ from scipy.ndimage import maximum_filter
 from torch import Tensor
 
 from lib.datasets.base import SegmentedImage, check_image
-from lib.encoding.descriptors import N_FLOW_DESCRIPTORS
 from lib.encoding.guidance import choose_cell_size
 from lib.encoding.motion import describe_flow
 from lib.encoding.steps import describe_steps
 from lib.legacy.names import find_contours
 from lib.legacy_stages.encoder import TRAINED_FIT, contour_network_input, describe_motion
 from lib.legacy_stages.rank_descriptors import describe_ranks
+from lib.networks.fusion import N_FLOW_DESCRIPTORS
 from lib.preprocessing.image import Picture, as_batch
 from lib.preprocessing.resampling import average_blocks, fit_extra, middle_of_blocks, upsample_cells
 from lib.runtime.errors import InputError
