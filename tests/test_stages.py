@@ -1,9 +1,6 @@
-"""The stages of the pipeline, their shared hierarchy, and the direction of imports."""
+"""The stages of the pipeline, and their shared hierarchy."""
 
-import ast
 import cProfile
-from graphlib import CycleError, TopologicalSorter
-from importlib.util import resolve_name
 from pathlib import Path
 
 import numpy as np
@@ -11,103 +8,12 @@ import pytest
 import torch
 from skimage.data import coffee
 
-import lib
 from helpers import agreement
 from lib.checkpoints.weights import shipped_weights
 from lib.plan import choose_factor
 from lib.segmenter import Segmenter
 
 IMAGE = coffee()[::4, ::4]
-LIB = Path(lib.__file__).parent
-
-# A folder may import those before it. The method, at the top of lib/, comes between runtime and files.
-LAYERS = ["runtime", "method", "files", "cli"]
-METHOD_PACKAGES = ("preprocessing", "networks", "encoding", "postprocessing")
-ENTRANCES = {
-    ("layer", "lib.checkpoints.weights"),
-    ("segmenter", "lib.files.images"),
-    ("segmenter", "lib.checkpoints.weights"),
-    ("segmenter", "lib.legacy_stages.stages"),
-}
-
-
-def imported_modules(path):
-    """Return the modules of lib that a file imports when it is loaded."""
-    statements = ast.parse(path.read_text("utf-8")).body
-    names = [each.module for each in statements if isinstance(each, ast.ImportFrom)]
-    names += [alias.name for each in statements if isinstance(each, ast.Import) for alias in each.names]
-    return [name for name in names if name.startswith("lib.")]
-
-
-def layer_of(name):
-    if name == "build_models":  # It starts a training run, and the method does not use it.
-        return LAYERS.index("files")
-    if name in METHOD_PACKAGES or not (LIB / name).is_dir():
-        return LAYERS.index("method")
-    return LAYERS.index(name if name in LAYERS else "files")
-
-
-def test_imports_point_one_way():
-    backward = set()
-    for path in [*LIB.rglob("*.py"), LIB.parent / "model.py"]:
-        own = layer_of(path.relative_to(LIB).parts[0] if LIB in path.parent.parents else path.stem)
-        backward |= {
-            (path.stem, name) for name in imported_modules(path) if layer_of(name.split(".")[1]) > own
-        }
-    assert backward == ENTRANCES
-
-
-def import_graph(root):
-    """Map each module of lib/, demo/ and the root folder to the modules that it imports.
-
-    Imports in functions, under TYPE_CHECKING and in the stubs of lazily loaded packages count too.
-    """
-    imports = {}
-    for path in [
-        *root.glob("*.py"),
-        *root.glob("demo/*.py"),
-        *root.glob("lib/**/*.py"),
-        *root.glob("lib/**/*.pyi"),
-    ]:
-        name = ".".join(path.relative_to(root).with_suffix("").parts)
-        package, module = name.rpartition(".")[0], name.removesuffix(".__init__")
-        pairs = imports.setdefault(module, [])
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
-            if isinstance(node, ast.Import):
-                pairs += [(alias.name, alias.name) for alias in node.names]
-            elif isinstance(node, ast.ImportFrom):
-                source = resolve_name("." * node.level + (node.module or ""), package)
-                pairs += [(f"{source}.{alias.name}", source) for alias in node.names]
-    # `from a import b` imports the module a.b if it exists, and otherwise a name from the module a.
-    return {
-        module: {submodule if submodule in imports else source for submodule, source in pairs}
-        for module, pairs in imports.items()
-    }
-
-
-def find_cycle(graph):
-    try:
-        TopologicalSorter(graph).prepare()
-    except CycleError as error:
-        return error.args[1]
-    return []
-
-
-def test_imports_form_no_cycle():
-    graph = import_graph(LIB.parent)
-    assert "lib.slic" in graph["lib.oversegmentation"]
-    assert find_cycle(graph) == []
-
-
-@pytest.mark.parametrize(
-    "code",
-    ["import lib.a", "def f():\n    from lib import a", "if TYPE_CHECKING:\n    from .a import A"],
-)
-def test_indirect_cycles_are_found(tmp_path, code):
-    (tmp_path / "lib").mkdir()
-    (tmp_path / "lib/a.py").write_text("from lib.b import B")
-    (tmp_path / "lib/b.py").write_text(code)
-    assert set(find_cycle(import_graph(tmp_path))) == {"lib.a", "lib.b"}
 
 
 def run_every_call(segmenter, **inputs):

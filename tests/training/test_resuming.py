@@ -1,4 +1,4 @@
-"""All training scripts resume by the same rules, and only the runs of earlier versions need the legacy folders."""
+"""All training scripts resume by the same rules, and only earlier runs need the legacy folders."""
 
 import cProfile
 import pstats

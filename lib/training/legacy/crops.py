@@ -19,7 +19,6 @@ from lib.datasets.base import SegmentedImage, check_image
 from lib.encoding.guidance import choose_cell_size
 from lib.encoding.motion import describe_flow
 from lib.encoding.steps import describe_steps
-from lib.legacy.names import find_contours
 from lib.legacy_stages.encoder import TRAINED_FIT, contour_network_input, describe_motion
 from lib.legacy_stages.rank_descriptors import describe_ranks
 from lib.networks.fusion import N_FLOW_DESCRIPTORS
@@ -148,7 +147,8 @@ class ExtraContourCrops(TrainingCrops):
         rgb_contours = np.zeros(picture.shape, np.float32)
         if self.detector is not None:
             scale = self.settings.downsampling / 2
-            rgb_contours = find_contours(self.detector, as_batch(picture.array), scale=scale)[0].numpy()
+            with torch.no_grad():
+                rgb_contours = self.detector.detect(as_batch(picture.array), scale).contours[0, 0].numpy()
         inputs = contour_network_input(descriptors, picture.rgb, rgb_contours)
 
         # Annotators often leave a thin void band between two objects, which is a boundary too.

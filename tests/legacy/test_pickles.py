@@ -1,0 +1,24 @@
+"""Pickles of version 1.20.0 name the modules in which earlier models and stages were defined then."""
+
+import pickle
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("boundary_network", "ExtraContourNetwork"),
+        ("composite", "CompositeSSNModel"),
+        ("composite", "StridedExtractor"),
+        ("crops", "DescribedCrops"),
+        ("encoder", "GatedEncoder"),
+        ("rank_descriptors", "NetworkInput"),
+        ("stages", "FragmentClustering"),
+        ("tasks", "GatedSlicTask"),
+    ],
+)
+def test_a_class_loads_from_its_former_module(module, name):
+    found = pickle.loads(f"cssn_superpixels.lib.legacy.{module}\n{name}\n.".encode())
+    assert found.__name__ == name
+    assert "legacy" in found.__module__
