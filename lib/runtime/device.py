@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.backends import cuda, cudnn, mkldnn, mps
 
 from lib.runtime.errors import InputError
+from lib.runtime.forks import limit_threads_after_fork
 from lib.runtime.ranks import local_rank, n_ranks
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,6 @@ _MAPPED_BYTES = 2**32  # a tensor of this size lies in a temporary file
 _MIN_MPS_VERSION = "2.14"
 
 _CPU = torch.device("cpu")
-_PROCESS = os.getpid()  # the process that loaded PyTorch and owns its threads
 
 _lock = threading.Lock()  # of all settings and watches
 _n_blocks = 0  # open blocks of `full_precision`, in all threads
@@ -115,12 +115,8 @@ def full_precision(device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def network_inference(device: torch.device = _CPU) -> Iterator[None]:
-    """Run networks in `full_precision` and without gradients, also in a forked process.
-
-    A forked process keeps one thread from then on, because PyTorch would wait forever for the old threads.
-    """
-    if os.getpid() != _PROCESS:
-        torch.set_num_threads(1)
+    """Run networks in `full_precision` and without gradients, also in a forked process."""
+    limit_threads_after_fork()
     with torch.no_grad(), full_precision(device):
         yield
 

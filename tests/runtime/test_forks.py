@@ -7,17 +7,36 @@ import pytest
 from programs import REPO_ROOT, run_python
 
 PROGRAM = """
-import multiprocessing
+import multiprocessing, pickle
 import numpy as np, torch
 from skimage.data import astronaut
-from ssn_superpixels import Segmenter, VideoGraph
+from ssn_superpixels import Segmenter, SuperpixelLayer, VideoGraph, load_model
+from ssn_superpixels.model import CompositeSSNModel, SSNModel
 
 torch.set_num_threads(2)
 frames = [astronaut()[:160, left : left + 200] for left in (100, 103)]
 segmenter = Segmenter.from_checkpoint("fast_flow")
 inputs = {"image": frames[0], "n_spixels": 50, "neighbors": (None, frames[1])}
 regions, graph = segmenter(**inputs), VideoGraph(segmenter, frames)
+loaded, layer, pickled = load_model("fast"), SuperpixelLayer.from_checkpoint(), pickle.dumps(segmenter)
+plain, batch = loaded.model.rebuild(), torch.from_numpy(np.stack(frames)).movedim(3, 1)
+
+@torch.autocast("cpu", enabled=False)
+def apply(layer):
+    return layer(batch, 20).labels.numpy()
+
+def count(model):
+    return Segmenter(model, loaded.scales)(frames[0], 50).n_measured
+
 tasks = {
+    "checkpoint": lambda: Segmenter.from_checkpoint("fast_flow")(**inputs).labels,
+    "pickle": lambda: pickle.loads(pickled)(**inputs).labels,
+    "new segmenter": lambda: count(plain),
+    "new model": lambda: count(SSNModel()),
+    "new composite": lambda: count(CompositeSSNModel.on_top_of(plain, n_extra_channels=0)),
+    "layer": lambda: apply(layer),
+    "new layer": lambda: apply(SuperpixelLayer(loaded)),
+    "layer of a checkpoint": lambda: apply(SuperpixelLayer.from_checkpoint()),
     "encoder": lambda: segmenter(**inputs).labels,
     "click": lambda: regions.select([(100, 120)]),
     "own click network": lambda: regions.selector(weights="trained_models/click_model.pth").add((100, 120)),
@@ -35,8 +54,40 @@ for name in tasks:
     print(np.mean(found == tasks[name]()) > 0.999)
 """
 
+FIRST_USE = """
+import multiprocessing
+import torch
+from skimage.data import astronaut
+{in_parent}
+
+def count(use):
+    {in_worker}
+    import ssn_superpixels
+
+    image = astronaut()[:160, :200]
+    if use == "hub":
+        return torch.hub.load(".", "ssn", source="local")(image, 50).n_measured
+    return ssn_superpixels.superpixels(image, n_segments=50).max()
+
+torch.set_num_threads(2)
+torch.ones(10**6).sum()
+for use in ("function", "hub"):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        print(pool.apply_async(count, [use]).get(timeout=60))
+"""
+
 
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
 def test_the_networks_give_the_results_of_the_parent():
-    assert run_python(["-c", PROGRAM], REPO_ROOT) == 5 * ["True"]
+    assert run_python(["-c", PROGRAM], REPO_ROOT) == 13 * ["True"]
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
+@pytest.mark.parametrize(
+    ("in_parent", "in_worker"), [("import ssn_superpixels", ""), ("", "torch.set_num_threads(1)")]
+)
+def test_a_worker_is_the_first_to_use_the_package(in_parent, in_worker):
+    program = FIRST_USE.format(in_parent=in_parent, in_worker=in_worker)
+    assert run_python(["-c", program], REPO_ROOT) == ["50", "50"]
