@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import logging
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +79,7 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
     args = build_parser().parse_args(argv)
     check_evaluation_args(args)
+    omits_gap = args.frame_gap is None and resumed_frame_gap(args) == 1
     args.frame_gap = args.frame_gap or resumed_frame_gap(args)
     check_composite_data(args)
     if not args.data_root and not cli.uses_davis(args):
@@ -89,6 +89,8 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
         args.comp_model_weights = DEFAULT_COMPOSITE_WEIGHTS
     # Loading a composite completes the options of the extra channels, so it precedes opening the images.
     composite = cli.load_composite(args) if args.comp_model_weights else None
+    if composite and omits_gap:
+        cli.warn_of_omitted_gap(args.comp_model_weights, composite)
     for source in args.extra if args.extra and not composite else ():
         lib.reject_named_flow(source)
     images = open_set(args, "data_root" if args.data_root else "davis_root")
@@ -103,7 +105,14 @@ def main(argv: Sequence[str] | None = None) -> dict[str, list[dict[str, Any]]]:
             images.dataset.extras = cli.check_channels(args, composite, images.dataset.extras)
         models = {"base": choose_base(args, composite), "composite": (args.comp_model_weights, composite)}
     n_channels = composite.model.inputs.n_channels if composite else images.dataset[0].extra.shape[2]
-    return evaluate_models(args, models, [images], partial(lib.load_model, n_extra_channels=n_channels))
+
+    def load_compared(path: str) -> lib.LoadedModel:
+        loaded = lib.load_model(path, n_extra_channels=n_channels)
+        if omits_gap:
+            cli.warn_of_omitted_gap(path, loaded)
+        return loaded
+
+    return evaluate_models(args, models, [images], load_compared)
 
 
 def choose_base(args: argparse.Namespace, composite: lib.LoadedModel) -> tuple[Path, lib.LoadedModel]:

@@ -180,6 +180,8 @@ def _rebuild(path: Path | str) -> LoadedModel:
         model.load_state_dict(weights)
         extra_scale = {"extra_scale": DEFAULT_OPTFLOW_SCALE} if model.inputs.n_channels else {}
         scales = InputScales(**{**extra_scale, **checkpoint.get("input_args", {})})
+        if (gap := checkpoint.get("options", {}).get("frame_gap", 1)) > 1:  # as in runs of version 1.20.0
+            scales = scales._replace(frame_gap=gap)
         merging = MergeSettings(**checkpoint.get("merge_args", {}))
     except (KeyError, TypeError, ValueError, RuntimeError) as error:
         reject_layer_state(path)

@@ -25,4 +25,5 @@ from lib.cli.options import (
     open_dataset,
     option,
     uses_davis,
+    warn_of_omitted_gap,
 )

@@ -92,7 +92,8 @@ def check_composite_data(args: argparse.Namespace) -> None:
             f"--davis_optflow_folder is for --davis_root without flow files; give --flow {folder}"
         )
     if args.frame_gap > 1 and (has_channels or args.flow or args.davis_optflow_folder):
-        found = "extra channels" if has_channels else "stored flow"
+        advice = "replace the options for stored flow by --flow without a path"
+        found = "extra channels" if has_channels else f"stored flow; {advice}"
         raise InputError(f"--frame_gap needs estimated optical flow, but this run takes {found}")
     if args.data_root and not has_flow and not has_channels:
         raise InputError(

@@ -30,6 +30,7 @@ from lib.cli.options import (
     load_composite,
     open_segmenter,
     option,
+    warn_of_omitted_gap,
 )
 from lib.cli.types import AUTO_BOOL, BOOL, FLAG, PIXEL_SPACING, non_negative_float, positive_int
 from lib.runtime.defaults import ANNOTATION_SUFFIXES, NO_NETWORK, OVERLAYS, SHIPPED_WEIGHTS
@@ -55,7 +56,7 @@ def _rgb_color(text: str) -> tuple[int, ...]:
 _MAIN_OPTIONS = (
     *("nspix", "spixel_size", "levels", "out", "base_model_weights", "comp_model_weights", "extra"),
     *("extra_missing", "flow", "frame_gap", "value_range", "temporal", "supervoxels", "save_labels"),
-    "device",
+    *("every", "device"),
 )
 _IMAGES = "segment these image files, folders (recursively) or patterns such as '*.jpg', or one video"
 
@@ -282,7 +283,8 @@ class InferenceParser(Parser):
         self.channels = self.add_argument_group("optical flow and other extra channels")
         add_shared(self.channels, "extra", "extra_bands", "extra_missing", "extra_weight")
         add_options(self.channels, _Flow)
-        add_shared(self.channels, "frame_gap", "optflow_method")
+        add_shared(self.channels, "frame_gap", default=None, stored="1")
+        add_shared(self.channels, "optflow_method")
         inputs = self.add_argument_group("images and videos")
         sources = inputs.add_mutually_exclusive_group()
         sources.add_argument("image", nargs="*", default=argparse.SUPPRESS, metavar="IMAGE", help=_IMAGES)
@@ -361,7 +363,9 @@ def segment_inputs(
         takes_flow = with_flow or asks_for_flow(args)
     if not takes_flow and (args.flow is not None or args.optflow_data or args.save_flow):
         raise InputError("--flow, --optflow_data and --save_flow cannot be combined with extra channels")
-    if args.frame_gap > 1 and not takes_flow:
+    if args.frame_gap is None:
+        warn_of_omitted_gap(weights, loaded)
+    elif args.frame_gap > 1 and not takes_flow:
         raise InputError("--frame_gap needs optical flow; give --flow, without --extra or --extra_bands")
     if args.extra_weight is not None and channels is None and not takes_flow:
         raise InputError("--extra_weight needs optical flow, --extra or --extra_bands")
@@ -488,8 +492,9 @@ def _flow_settings(args: argparse.Namespace, loaded: lib.LoadedModel) -> lib.Flo
             "the model needs optical flow: give --flow or --optflow_data with a flow file or folder, or "
             "--flow alone to estimate it from the adjacent images in the folder"
         )
-    settings = lib.choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method, args.frame_gap)
-    suggests_gap = args.frame_gap == 1 and not args.flow_paths
+    gap = args.frame_gap or 1
+    settings = lib.choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method, gap)
+    suggests_gap = gap == 1 and not args.flow_paths and not loaded.scales.frame_gap
     return settings._replace(frame_idx=args.optflow_data_fr_idx, suggests_gap=suggests_gap)
 
 

@@ -433,6 +433,16 @@ def check_channels(
     return lib.match_channels(extras, loaded.model.inputs.n_channels, name)
 
 
+def warn_of_omitted_gap(path: Path | str, loaded: lib.LoadedModel) -> None:
+    """Warn if a model was trained with a frame gap. The caller has found that no option sets one."""
+    if gap := loaded.scales.frame_gap:
+        text = (
+            "%s was trained with --frame_gap %d, but this run compares adjacent frames; give that option "
+            "with estimated flow, or confirm with --frame_gap 1"
+        )
+        logger.warning(text, path, gap)
+
+
 def open_segmenter(
     args: argparse.Namespace, loaded: lib.LoadedModel, scale_names: Sequence[str] | None = None
 ) -> lib.Segmenter:

@@ -283,9 +283,9 @@ def write_summary(
     `pages` maps each dataset to a description of its size, and to its tables by their titles. Empty tables
     are skipped. The JSON file holds the record, the summaries and the entries of `more`.
     """
-    page = []
+    page, gap = [], record.get("options", {}).get("frame_gap", "1")
     for dataset, (size, tables) in pages.items():
-        page += [f"# {dataset}", size]
+        page += [f"# {dataset}", size if gap == "1" else f"{size}, with `--frame_gap {gap}`"]
         page += [f"## {title}\n\n{table}" for title, table in tables.items() if table]
     page.append(", ".join(f"{metric.symbol}: {metric.title}" for metric in metrics))
     write_text(out_dir / f"{prefix}summary.md", "\n\n".join(page) + "\n")

@@ -36,7 +36,8 @@ def choose_flow_settings(
     if method is not None and not paths:
         raise InputError("`optflow_method` needs a folder of HDF5 flow files after `flow`")
     if frame_gap > 1 and paths:
-        raise InputError(f"`frame_gap` needs estimated flow, but {paths[0]} holds stored flow; omit either")
+        text = f"`frame_gap` needs estimated flow, but {paths[0]} holds stored flow"
+        raise InputError(f"{text}; replace the options for stored flow by `flow` without a path")
     preset = choose_preset(model.pipeline)
     settings = FlowSettings(preset, [*map(Path, paths)], method, is_model_input=True, frame_gap=frame_gap)
     if model.inputs.is_raw:

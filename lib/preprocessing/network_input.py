@@ -35,6 +35,7 @@ class InputScales(NamedTuple):
     extra_std: list[float] | None = None
     extra_name: str | None = None  # names of the extra channels in order, such as "depth, thermal"
     extra_missing: float | None = None  # value that marks a missing measurement, in addition to NaN
+    frame_gap: int | None = None  # that the optical flow spanned in training, if it was above 1
 
 
 def resolve_inputs(model: nn.Module, scales: InputScales) -> nn.Module:

@@ -23,6 +23,7 @@ from helpers import fails_with, make_texture, write_flo
 from lib.datasets.splits import separate
 from lib.training import fusion_crops
 from lib.training.gain import DEFAULT_FLOW_MODEL, START, list_doubts
+from ssn_superpixels import SuperpixelLayer, load_model
 
 SHAPE = 80, 120
 SHORT = ["--batchsize=1", "--crop_size=96", "--val_nspix=8", "--device=cpu"]
@@ -392,6 +393,7 @@ def test_training_and_evaluation_take_a_gap_and_keep_it_when_resumed(caplog, cap
     runs = [], ["--out_dir=scores", "--frame_gap=2"], ["--out_dir=scores", "--resume"]
     near, far, resumed = (evaluation.main([*argv, *each])["videos"][-1]["asa"] for each in runs)
     assert near != far == resumed
+    assert "--frame_gap 2" in Path("scores/summary.md").read_text("utf-8")
     capsys.readouterr()
     assert "another run" in fails_with(evaluation.main, [*argv, *runs[2], "--frame_gap=1"], capsys)
     assert "contradicts 2" in fails_with(training.main, ["--resume=auto", "--frame_gap=1"], capsys)
@@ -403,3 +405,22 @@ def test_training_and_evaluation_take_a_gap_and_keep_it_when_resumed(caplog, cap
 )
 def test_a_gap_needs_estimated_flow(script, data, capsys):
     assert "needs estimated optical flow" in fails_with(script.main, [*data.split(), "--frame_gap=4"], capsys)
+
+
+@pytest.mark.slow
+def test_a_model_names_the_gap_of_its_training_if_the_option_is_omitted(caplog):
+    for seed, name in enumerate(["bay", "reef"]):
+        write_video(name, draw(seed, (-1, 0, 1)), [1])
+    frame = training.main([*ON_VIDEOS, *ONE_STEP, "--frame_gap=3"]).data.train_set.image_files[0]
+    SuperpixelLayer.from_checkpoint("log/best_model.pth").save_checkpoint("copy.safetensors")
+    for script, argv in (
+        (segment, [str(frame), "--flow", "--comp_model_weights=copy.safetensors"]),
+        (evaluation, [*ON_VIDEOS, *BRIEF, "--limit=1", "--comp_model_weights=log/best_model.pth"]),
+        (evaluation, [*ON_VIDEOS, *BRIEF, "--limit=1", "--compare=log/best_model.pth"]),
+    ):
+        for option, n_warnings in (([], 1), (["--frame_gap=1"], 0)):
+            caplog.clear()
+            script.main([*argv, "--nspix=8", *option])
+            assert caplog.text.count("trained with --frame_gap 3") == n_warnings
+    training.main([*ON_VIDEOS, *ONE_STEP, "--init_weights=log/best_model.pth", "--out_dir=adjacent"])
+    assert load_model("adjacent/last_model.pth").scales.frame_gap is None
