@@ -25,6 +25,7 @@ class FlowSettings(NamedTuple):
     single_shot: bool = False  # True if the user states that the video has no shot change
     frame_gap: int = 1  # The model compares a frame with those this many frames away.
     suggests_gap: bool = False  # True if slow motion is logged; see `SpeedSurvey`
+    needs_steps: bool = True  # False if nothing is tracked along the flow between the frames of a video
 
 
 def choose_flow_settings(

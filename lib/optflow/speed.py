@@ -10,9 +10,10 @@ from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
+SUGGESTED_GAP = 4
 _N_SAMPLES = 7  # frames of a video
 _N_PIXELS = 60_000  # Larger frames are measured at about this size, to which the lengths below refer.
-_MIN_SPEED, _MAX_SPEED = 0.1, 2.0  # of slow objects, in pixels per frame
+_MIN_SPEED, _MAX_SPEED = 0.025, 2.0  # of slow objects, in pixels per frame
 # Noise has flow too. A pixel moves only if, within a window, its flow lowers the warping error of the camera
 # motion to this fraction, less a margin in gray levels. It must also lower that of a fixed camera, because
 # the noise in a large plain area misleads the fit of the camera motion.
@@ -36,8 +37,10 @@ class SpeedSurvey:
         if _MIN_SPEED < speed < _MAX_SPEED:
             self._slow.add(idx)
         if 2 * len(self._slow) > len(self._sampled):
-            text = "objects mostly move less than %g pixels per frame; --frame_gap 4 may separate them better"
-            log_once(logger, "slow motion", text, _MAX_SPEED, level=logging.INFO)
+            text = (
+                "objects mostly move less than %g pixels per frame; --frame_gap %d may separate them better"
+            )
+            log_once(logger, "slow motion", text, _MAX_SPEED, SUGGESTED_GAP, level=logging.INFO)
 
 
 def measure_speed(image_rgb: np.ndarray, neighbor_rgb: np.ndarray, flow: np.ndarray) -> float:

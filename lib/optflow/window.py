@@ -22,7 +22,7 @@ from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
-from lib.optflow.speed import SpeedSurvey, measure_speed
+from lib.optflow.speed import SUGGESTED_GAP, SpeedSurvey, measure_speed
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
 from lib.preprocessing.image import NO_NEIGHBORS, Neighbors
@@ -53,6 +53,10 @@ class FrameCache:
                 results.append(compute())
         return results[0]
 
+    def forget(self, video: object, idx: int, kind: Hashable) -> None:
+        """Forget one result, if it is stored."""
+        self._entries.pop((video, idx, kind), None)
+
     def keep(self, video: object, first: int, last: int) -> None:
         """Forget all but a range of frames of one video."""
         for key in self._entries.copy():
@@ -77,6 +81,7 @@ class FrameWindow:
 
     def __post_init__(self) -> None:
         self._key = object()  # With the window as its key, the cache would be part of a reference cycle.
+        self._ends = 0, self.n_frames - 1
         self._survey = SpeedSurvey(self.n_frames)
         self._shot_changes: dict[tuple[int, int], bool] = {}
         self._repeats: dict[tuple[int, int], bool] = {}
@@ -88,21 +93,16 @@ class FrameWindow:
             with suppress(InputError):  # An unusable file is reported when its frame is segmented.
                 chosen = choose_copy(self._find_copies(idx), self._read_own)
                 flow = flow if chosen == idx else self._read_own(chosen)
-        if self.settings.suggests_gap and self._survey.needs(idx) and flow.channels.any():
-            other = chosen + 1 if flow.channels[..., :2].any() else chosen - 1
-            self._survey.add(idx, measure_speed(*self._show(chosen, other), self.flow(chosen, other)))
+        if self.settings.suggests_gap and self._survey.needs(idx):
+            with suppress(InputError):
+                self._survey.add(idx, self._measure_speed(idx))
         self._move(min(idx, chosen), max(idx, chosen))
         return flow
 
     def flow(self, source: int, target: int) -> np.ndarray:
         """Return the flow (H, W, 2) from one frame to another, as (dy, dx). Callers share the array."""
-
-        def estimate() -> np.ndarray:
-            name = self._image(target).name
-            return estimate_direction(*self._show(source, target), self.settings.preset, name)
-
         if self.stored is None:
-            return self.cache.get(self._key, source, target, estimate)
+            return self.cache.get(self._key, source, target, partial(self._estimate, source, target))
         both = self.cache.get(self._key, source, "stored", partial(self._read_stored, source))
         return both[..., :2] if target > source else both[..., 2:]
 
@@ -111,12 +111,38 @@ class FrameWindow:
         if self.settings.single_shot or first < 0 or second >= self.n_frames:
             return False
         if (first, second) not in self._shot_changes:
-            flows, images = (self.flow(first, second), self.flow(second, first)), None
-            with suppress(InputError):  # Stored flow works alone.
-                images = self._show(first, second)
-            is_inverted = self.stored is not None and self.stored.is_inverted
-            self._shot_changes[first, second] = is_shot_change(*flows, images, is_inverted=is_inverted)
+            detect = partial(
+                self._detect_shot_change, first, second
+            )  # The cache lets only one thread run it.
+            self._shot_changes[first, second] = self.cache.get(self._key, first, ("shot", second), detect)
         return self._shot_changes[first, second]
+
+    def _detect_shot_change(self, first: int, second: int) -> bool:
+        flows, images = (self.flow(first, second), self.flow(second, first)), None
+        for pair in ((first, second), (second, first)):
+            if not self._is_needed(*pair):
+                self.cache.forget(self._key, *pair)
+        with suppress(InputError):  # Stored flow works alone.
+            images = self._show(first, second)
+        is_inverted = self.stored is not None and self.stored.is_inverted
+        return is_shot_change(*flows, images, is_inverted=is_inverted)
+
+    def _is_needed(self, source: int, target: int) -> bool:
+        """Return False for a flow that, within a shot, only tests for a shot change."""
+        return abs(target - source) == self.settings.frame_gap or target in self._ends
+
+    def _estimate(self, source: int, target: int) -> np.ndarray:
+        return estimate_direction(*self._show(source, target), self.settings.preset, self._image(target).name)
+
+    def _measure_speed(self, idx: int) -> float:
+        """Return the speed of the objects in a frame. The slowest ones show only across several frames."""
+        adjacent, distant = idx - 1 if idx else 1, max(0, idx - SUGGESTED_GAP)
+        if adjacent == self.n_frames or self.changes_shot(*sorted((idx, adjacent))):
+            return 0.0
+        speed = measure_speed(*self._show(idx, adjacent), self.flow(idx, adjacent))
+        if speed or idx - distant < 2:
+            return speed
+        return measure_speed(*self._show(idx, distant), self._estimate(idx, distant)) / (idx - distant)
 
     def _read_own(self, idx: int) -> FrameFlow:
         """Return the flow and the neighbors of a frame, whether or not it is repeated."""
@@ -228,10 +254,16 @@ class StreamWindow(FrameWindow):
     def _link(self, idx: int) -> int:
         """Fill the cache with the flow between a frame and its earlier neighbors."""
         for earlier in {idx - 1, idx - self.settings.frame_gap}:
-            if earlier >= 0:
+            if earlier >= 0 and self._is_needed(earlier, idx):
                 self.flow(earlier, idx)
                 self.flow(idx, earlier)
+            else:
+                self.changes_shot(earlier, idx)
         return idx
+
+    def _is_needed(self, source: int, target: int) -> bool:
+        is_step = self.settings.needs_steps and abs(target - source) == 1
+        return is_step or super()._is_needed(source, target)
 
     def _show(self, source: int, target: int) -> tuple[np.ndarray, np.ndarray]:
         return self._shown[source], self._shown[target]
@@ -243,8 +275,9 @@ class StreamWindow(FrameWindow):
 
     def _move(self, first: int, last: int) -> None:
         self.cache.keep(self._key, first, self.n_frames)
+        n_kept = SUGGESTED_GAP if self.settings.suggests_gap else self.settings.frame_gap
         for frames in (self._images, self._shown):
-            frames.pop(first - self.settings.frame_gap, None)
+            frames.pop(first - n_kept, None)
 
 
 def _may_repeat(flow: FrameFlow) -> bool:

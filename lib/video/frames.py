@@ -93,11 +93,11 @@ def open_frames(
         raise InputError("the video has no frame")
     n_threads = min(count_threads(segmenter.device, math.prod(first.shape), max_threads), len(video))
     is_guided = flow_settings.is_model_input or segmenter.model.inputs.is_flow
-    needs_flow = needs_steps or is_guided
+    settings = flow_settings._replace(needs_steps=needs_steps) if needs_steps or is_guided else None
     with worker_threads(n_threads) as in_threads:
         mapper = partial(_map_until_stopped, in_threads)
         images = chain([first], images)
-        frames = read_frames(video, images, files, flow_settings if needs_flow else None, mapper)
+        frames = read_frames(video, images, files, settings, mapper)
         yield _skip_repeats(_complete_inputs(frames, is_guided=is_guided)), mapper
 
 
@@ -150,7 +150,8 @@ def _add_flow(frames: Iterable[Inputs], window: StreamWindow, mapper: Mapper) ->
             yield inputs.image
 
     for idx in window.slide(read_ahead(), mapper):
-        flow_pair = (window.flow(idx - 1, idx), window.flow(idx, idx - 1)) if idx else None
+        has_step = idx > 0 and window.settings.needs_steps
+        flow_pair = (window.flow(idx - 1, idx), window.flow(idx, idx - 1)) if has_step else None
         starts_shot = window.changes_shot(idx - 1, idx)
         yield Frame(waiting.popleft(), window.read(idx), flow_pair, starts_shot)
 

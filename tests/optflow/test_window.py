@@ -2,6 +2,7 @@
 
 import pickle
 import tracemalloc
+import weakref
 from itertools import pairwise
 from unittest.mock import Mock
 
@@ -167,6 +168,37 @@ def test_only_slow_objects_get_the_advice(motion, options, n_lines, tmp_path, ca
     write_frames(tmp_path / "clip", film(5, **motion)[0])
     segment.main([*options, "--flow", "--nspix=8"])
     assert caplog.text.count("--frame_gap") == n_lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("speed", "noise", "is_slow"), [(0.2, 2, True), (0, 8, False)])
+def test_the_advice_reaches_hd_videos(speed, noise, is_slow, tmp_path, caplog):
+    rng, frames = np.random.default_rng(0), []
+    ground = cv2.resize(GRAVEL, (1280, 720))
+    for idx in range(8):
+        frame, shift = ground.copy(), np.float32([[1, 0, speed * idx - 9], [0, 1, 0]])
+        frame[200:500, 400:800] = cv2.warpAffine(ground, shift, (400, 300))
+        frames.append(rng.normal(frame, noise).clip(0, 255).astype(np.uint8))
+    write_frames(tmp_path / "clip", frames)
+    list(stream(tmp_path / "clip", SETTINGS._replace(suggests_gap=True)))
+    assert ("--frame_gap 4" in caplog.text) == is_slow
+
+
+@pytest.mark.parametrize("kind", ["video", "folder"])
+def test_flows_that_only_test_for_a_shot_change_are_not_kept(kind, tmp_path, monkeypatch):
+    def estimate(*arguments):
+        flow = estimate_direction(*arguments)
+        estimated.append(weakref.ref(flow))
+        return flow
+
+    monkeypatch.setattr(window, "estimate_direction", estimate)
+    files, estimated = write_frames(tmp_path / "clip", film(20, 1)[0]), []
+    settings = SETTINGS._replace(frame_gap=8, needs_steps=False)
+    flows = (each.read(SHAPE) for each in lib.flows_of_images(files[10:], settings))
+    flows = stream(tmp_path / "clip", settings) if kind == "video" else flows
+    next(flows)
+    assert len(estimated) > 16
+    assert sum(each() is not None for each in estimated) <= 4
 
 
 def test_noise_in_a_plain_sky_does_not_make_a_still_object_move():
