@@ -6,7 +6,6 @@ from lib.datasets.base import FileDataset
 from lib.datasets.folder import FolderDataset
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import flows_of_images
-from lib.pairing.numbering import find_gaps
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
@@ -25,12 +24,12 @@ def add_flow(dataset: FileDataset, settings: FlowSettings) -> None:
     `InputError` if flow files are missing, or if the frames have no neighbors to estimate the flow from.
     """
     if isinstance(dataset, FolderDataset) and not settings.paths:
-        _check_neighbors(dataset, settings.frame_gap)
+        _check_neighbors(dataset)
     dataset.extras = flows_of_images(dataset.image_files, settings, dataset.reader)
 
 
-def _check_neighbors(dataset: FolderDataset, frame_gap: int) -> None:
-    """Reject a video of a single frame, and warn if the numbers show that a neighbor is missing."""
+def _check_neighbors(dataset: FolderDataset) -> None:
+    """Reject a video of a single frame, and warn if the order of the frames is a guess."""
     for video in dict.fromkeys(dataset.sequence_keys):
         if len(video.frames) == 1:
             text = f"{video.frames[0]} is the only frame named {video.pattern} in its folder"
@@ -38,11 +37,3 @@ def _check_neighbors(dataset: FolderDataset, frame_gap: int) -> None:
         if not video.is_numbered:
             text = "the frames in %s have no numbers, so they are taken in alphabetical order"
             log_once(logger, "no numbers", text, video.folder)
-        positions = {frame: idx for idx, frame in enumerate(video.frames)}
-        for frame, following in find_gaps(video.frames):
-            idx = positions[following]
-            if any(
-                each in dataset.labels for each in video.frames[max(0, idx - frame_gap) : idx + frame_gap]
-            ):
-                text = "the frame numbers have gaps or repeats, so the flow leads from %s to %s; %s"
-                log_once(logger, "gaps", text, frame, following.name, _ADD_NEIGHBORS)

@@ -207,3 +207,16 @@ def test_noise_in_a_plain_sky_does_not_make_a_still_object_move():
     frames = [rng.normal(sky, 20).clip(0, 255).astype(np.uint8) for _ in range(4)]
     speeds = [measure_speed(*pair, estimate_direction(*pair, "quick")) for pair in pairwise(frames)]
     assert speeds == [0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    "options", [["clip", "--flow"], ["clip", "--temporal"], ["--video=clip", "--every=2"]]
+)
+@pytest.mark.parametrize(("numbers", "n_warnings"), [((9998, 9999, 1), 1), ((7, 8, 9), 0)])
+def test_a_counter_that_wraps_does_not_reorder_frames_silently(
+    numbers, n_warnings, options, tmp_path, caplog
+):
+    for file, number in zip(write_frames(tmp_path / "clip", film(3, 3)[0]), numbers, strict=True):
+        file.rename(file.with_stem(f"DSC_{number:04}"))
+    segment.main([*options, "--nspix=8"])
+    assert caplog.text.count("have gaps") == caplog.text.count("DSC_0001.png to DSC_9998.png") == n_warnings
