@@ -75,7 +75,7 @@ def _copy_quickly(value):
 _LOADING = {(torch, "load"): _load, (weights, "_rebuild"): _rebuild}
 _SAVING = {(os, "fsync"): os.fstat}
 _DRAWING = {
-    (run_folder, "draw_training"): lambda log, path: path.touch(),
+    (run_folder, "draw_training"): lambda log, path, *_: path.touch(),
     (figures, "save_figure"): lambda figure, path: path.touch(),
     (figures, "plot_curves"): lambda panels, **labels: None,
     (figures, "draw_sheet"): lambda rows, title: None,

@@ -3,18 +3,16 @@
 import json
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.files.atomic import atomic_path, name_failed_write, prepare_out_dir
-from lib.outputs.plots import Curve, plot_curves, save_figure
 from lib.runtime.errors import DamagedFileError, InputError
 from lib.runtime.settings import has_type
+from lib.training.curves import Verdict, draw_training
 from lib.training.legacy.runs import upgrade_run
 
 logger = logging.getLogger(__name__)
@@ -23,9 +21,6 @@ BEST_MODEL, LAST_MODEL, LOG = "best_model.pth", "last_model.pth", "log.jsonl"
 BEFORE_AND_AFTER = "pictures/before_after.png"
 
 RUN_FORMAT = 1  # of the training state in a checkpoint; versions up to 1.14.0 stored no number
-
-_NOT_SHOWN = ("step", "score", "images_per_s", "loader_share")
-_N_POINTS = 50  # A longer curve is reduced to this many points, each the median of several log lines.
 
 
 class RunFolder:
@@ -44,8 +39,9 @@ class RunFolder:
         *,
         is_new: bool,
         overwrite: bool,
+        metric: str = "asa",
     ) -> None:
-        self.folder, self.description = folder, description
+        self.folder, self.description, self.metric = folder, description, metric
         step, log = state["step"], folder / LOG
         best_model = folder / BEST_MODEL
         if overwrite:  # Fine-tuning stores its initial checkpoint before the first step.
@@ -66,7 +62,7 @@ class RunFolder:
                 if line["step"] <= (state["validated_step"] if "score" in line else step):
                     file.write(json.dumps(line) + "\n")
         self._tensorboard: Any = None
-        with suppress(ImportError):  # TensorBoard is optional, because curves.png shows the same values.
+        with suppress(ImportError):  # TensorBoard is optional, because curves.png shows the main values.
             from torch.utils.tensorboard import SummaryWriter
 
             self._tensorboard = SummaryWriter(str(folder / "tensorboard"), purge_step=step + 1)
@@ -86,7 +82,11 @@ class RunFolder:
                     self._tensorboard.add_scalar(f"{group}/{name}", value, step)
                 self._tensorboard.flush()
         if is_validation:
-            draw_training(read_log(self.folder / LOG), self.folder / "curves.png")
+            self.draw_curves()
+
+    def draw_curves(self, verdict: Verdict | None = None) -> None:
+        """Draw the log so far."""
+        draw_training(read_log(self.folder / LOG), self.folder / "curves.png", self.metric, verdict)
 
     def save(self, name: str, entries: Mapping[str, Any]) -> None:
         """Write a checkpoint. The best model may be shared, so it holds no paths and no image names."""
@@ -150,20 +150,3 @@ def read_log(path: Path) -> list[dict[str, float | None]]:
     if len(entries) < len(lines):
         logger.warning("%s has %d damaged lines, which are skipped", path, len(lines) - len(entries))
     return entries
-
-
-def draw_training(log: Sequence[Mapping[str, Any]], path: Path) -> None:
-    """Draw a panel for each value in a log. The panels of validation scores mark the best model."""
-    validations = [line for line in log if line.get("score") is not None]
-    best: Mapping[str, Any] = max(validations, key=lambda line: line["score"], default={})
-    panels: dict[str, dict[str, Curve]] = {}
-    for name in dict.fromkeys(name for line in log for name in line if name not in _NOT_SHOWN):
-        points = [(line["step"], line[name]) for line in log if line.get(name) is not None]
-        if points:
-            parts = np.array_split(points, min(len(points), _N_POINTS))
-            steps, values = np.transpose([np.median(part, axis=0) for part in parts])
-            panels[name] = {"run": (steps, values)}
-        if best.get(name) is not None:
-            panels[name]["best model"] = [best["step"]], [best[name]]
-    if panels:  # without validation images, a run may have none
-        save_figure(plot_curves(panels, x_label="step"), path)

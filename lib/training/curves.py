@@ -1,0 +1,90 @@
+"""The figure that shows whether a training run works. The log and TensorBoard have further values."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.ticker import MaxNLocator
+
+from lib.metrics.definitions import METRICS
+from lib.outputs.plots import save_figure
+
+_SHOWN_METRICS = "asa", "boundary_recall", "compactness"
+_NOT_LOSSES = "step", "grad_norm", "lr", "images_per_s", "loader_share"
+_N_POINTS = 50  # A longer training curve has this many points, each the median of several log lines.
+_N_COLUMNS = 3
+
+Log = Sequence[Mapping[str, Any]]
+
+
+class Verdict(NamedTuple):
+    """What is known only at the end of a run."""
+
+    baseline: str  # the name of the strongest one
+    baseline_score: float
+    best_step: int  # of best_model.pth; 0 if it keeps the initial weights
+
+
+def draw_training(log: Log, path: Path, metric: str, verdict: Verdict | None = None) -> None:
+    """Write the figure of a run whose checkpoints are compared by `metric`."""
+    save_figure(plot_training(log, metric, verdict), path)
+
+
+def plot_training(log: Log, metric: str, verdict: Verdict | None = None) -> Figure:
+    """Plot the score that selects the checkpoint, the losses, further scores and the learning rate."""
+    steps = [line for line in log if "score" not in line]
+    # Without validation images, the score is only the step.
+    validations = [line for line in log if line.keys() > {"step", "score"}]
+    score_title, loss_title = f"{METRICS[metric].title}\n(selects the checkpoint)", "Training loss"
+    scores, losses = _read_curves(validations), _read_curves(steps, _N_POINTS)
+    panels = {
+        score_title: {"validation": scores["score"]} if "score" in scores else {},
+        loss_title: {
+            "total" if key == "loss" else key: losses[key] for key in losses if key not in _NOT_LOSSES
+        },
+    }
+    for name in _SHOWN_METRICS:
+        by_set = {
+            key.removesuffix(f"_{name}").replace("_", " "): scores[key]
+            for key in scores
+            if key.endswith(name)
+        }
+        if name != metric or len(by_set) > 1:
+            panels[METRICS[name].title] = by_set
+    panels["Learning rate"] = {"schedule": losses["lr"]} if "lr" in losses else {}
+    panels = {title: curves for title, curves in panels.items() if curves}
+
+    n_rows, n_columns = 1 + (len(panels) > _N_COLUMNS), min(len(panels), _N_COLUMNS) or 1
+    figure, axes = Figure(figsize=(4.4 * n_columns, 3.6 * n_rows), layout="constrained"), None
+    for position, (title, curves) in enumerate(panels.items(), start=1):
+        axes = figure.add_subplot(n_rows, n_columns, position, title=title, xlabel="Step", sharex=axes)
+        for label, points in curves.items():
+            axes.plot(*points.T, marker="o", markersize=4, label=label)
+        if title == score_title:
+            _mark_verdict(axes, scores["score"], verdict)
+        axes.xaxis.set_major_locator(MaxNLocator(5, integer=True))
+        axes.ticklabel_format(useOffset=False)
+        axes.grid(color="0.9")
+        axes.legend(fontsize="small")
+    return figure
+
+
+def _read_curves(log: Log, max_points: int | None = None) -> dict[str, np.ndarray]:
+    """Return the steps and the values (N, 2) of each key that has any value."""
+    curves = {}
+    for key in dict.fromkeys(key for line in log for key in line):
+        if points := [(line["step"], line[key]) for line in log if line.get(key) is not None]:
+            parts = np.array_split(points, min(len(points), max_points or len(points)))
+            curves[key] = np.array([np.median(part, axis=0) for part in parts])
+    return curves
+
+
+def _mark_verdict(axes: Any, scores: np.ndarray, verdict: Verdict | None) -> None:
+    """Add the best step to the panel of the score, and the baseline once the run has ended."""
+    best_step = verdict.best_step if verdict else int(scores[scores[:, 1].argmax(), 0])
+    axes.axvline(best_step, color="tab:green", linestyle=":", label=f"best checkpoint, step {best_step}")
+    if verdict:
+        axes.axhline(verdict.baseline_score, color="black", linestyle="--", label=verdict.baseline)
+    axes.margins(y=0.2)
