@@ -23,8 +23,8 @@ jobs:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # on Linux, the default is built for CUDA
       PYTEST_ADDOPTS: ${{ matrix.os == 'windows-latest' && '--continue-on-collection-errors' || '' }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
           cache: pip
@@ -49,5 +49,5 @@ jobs:
     env:
       UV_TORCH_BACKEND: cpu
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: pip install uv && uvx tox -e ${{ matrix.environment }}

@@ -1,10 +1,12 @@
 """Large images run in tiles. The tests lower the limits, so that small images count as large."""
 
+import errno
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import dask
 import dask.array as da
@@ -326,7 +328,8 @@ def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
             file.write(bytes(9000))
         expected = pytest.raises(InputError, match=r"a\.tif is not a readable image")
     elif failure == "full disk":
-        monkeypatch.setattr(writing, "_encode_overlay", lambda *_: open("/dev/full", "wb", 0).write(b"a"))  # noqa: SIM115
+        error = OSError(errno.ENOSPC, "No space left on device")
+        monkeypatch.setattr(writing, "_encode_overlay", Mock(side_effect=error))
         expected = pytest.raises(RunError, match=r"cannot write o\.tif \(No space left")
     else:
         monkeypatch.setattr(writing, "_encode_overlay", lambda *_: os.kill(os.getpid(), signal.SIGINT) or [])
