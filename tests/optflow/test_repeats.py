@@ -99,13 +99,15 @@ def write_copies(folder, counts):
     return write_frames(folder, np.repeat(images, counts, axis=0))
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-def test_all_copies_have_motion_and_folders_agree_with_videos(tmp_path, is_stored):
+@pytest.mark.parametrize(("is_stored", "gap"), [(False, 1), (True, 1), (False, 3)])
+def test_all_copies_have_motion_and_folders_agree_with_videos(tmp_path, is_stored, gap):
     files = write_copies(tmp_path / "clip", [3, 1, 4, 2])
     if is_stored:
         estimate_optflow.main([f"--frames={tmp_path / 'clip'}", f"--out_dir={tmp_path / 'flow'}"])
     segmenter, video = lib.Segmenter.from_checkpoint("fast_flow"), open_video(tmp_path / "clip")
-    settings = lib.choose_flow_settings(segmenter.model, [tmp_path / "flow"] if is_stored else [])
+    settings = lib.choose_flow_settings(
+        segmenter.model, [tmp_path / "flow"] if is_stored else [], frame_gap=gap
+    )
     stored = FrameFiles(open_video_flow(settings, video) if is_stored else None)
     expected = []
     with open_frames(segmenter, video, stored, settings, needs_steps=False) as (frames, _):
