@@ -14,7 +14,7 @@ from scipy import ndimage
 from lib.datasets.base import SegmentedImage, renumber
 from lib.optflow.estimation import QUICK, estimate_direction
 from lib.preprocessing.image import Neighbors
-from lib.runtime.defaults import N_FLOW_CHANNELS
+from lib.runtime.defaults import N_FLOW_CHANNELS, VOID
 from lib.training.augmentation import compress, recolor
 from lib.training.scenes.clips import (
     Clip,
@@ -46,6 +46,9 @@ _MAX_WAVE_SPEED, _MAX_WAVE_KNOTS = (
     24,
 )  # Objects above this speed, in pixels per frame, get no faster waves.
 _CROWD_SPREAD = 70  # pixels; standard deviation of the distance between two camouflaged objects
+# A blob is a deformed disk. Its radius is a fraction of the frame's shorter side, and the deformation is a
+# fraction of that radius.
+_BLOB_RADIUS, _BLOB_DEFORMATION = 0.3, 0.2
 _SPRITE_MARGIN = 8  # pixels around an object, into which it may deform
 
 _SLOWDOWNS = 3, 25  # range of the factor by which the motion of a real frame is slowed
@@ -215,6 +218,24 @@ def move_camouflaged(
         shift = rng.integers(-60, 60, size=2) if rng.random() < 0.5 else (0, 0)
         painted = np.where(segments[..., None] == label, np.roll(image_rgb, shift, axis=(0, 1)), painted)
     return move_objects(painted, segments, rng, style, is_slow=is_slow)
+
+
+def move_blobs(frame: SegmentedImage, rng: np.random.Generator) -> SegmentedImage:
+    """Move a camouflaged crowd over an annotated frame, whatever its labels mean.
+
+    Its largest segment is the background. The others are void, so that the scene contradicts no annotation.
+    """
+    segments = renumber(frame.annotations[0]) - VOID
+    side = min(segments.shape)
+    shape, center, radius = (side, side), np.full(2, side / 2), _BLOB_RADIUS * side
+    masks = []
+    for _ in range(rng.integers(*CROWD.n_camouflaged)):
+        deformation = draw_motion(shape, center, _BLOB_DEFORMATION * radius, rng, max_knots=7)
+        masks.append(np.linalg.norm(positions(shape) + deformation - center, axis=2) < radius)
+    scene = move_camouflaged(frame.image_rgb, masks, rng, CROWD, is_slow=rng.random() < 0.5)
+    (labels,) = scene.annotations
+    labels[(labels == 0) & (segments != np.bincount(segments.ravel()).argmax())] = VOID
+    return scene
 
 
 def move_background(image_rgb: np.ndarray, rng: np.random.Generator) -> SegmentedImage:
