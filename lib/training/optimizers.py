@@ -11,6 +11,9 @@ from lib.networks.registry import RegisteredNetwork, find_output_weights
 from lib.training.recipe import Recipe
 
 _ADAMW_RMS = 0.2  # root mean square of a typical AdamW step at learning rate 1, from reference [2] of `Muon`
+# A lower momentum becomes 0. That of a dead channel would otherwise decay to denormal numbers, with which a
+# step on a CPU takes 1.4 times as long.
+_MIN_MOMENTUM = 1e-18
 
 
 def build_optimizers(
@@ -90,6 +93,7 @@ class Muon(torch.optim.Optimizer):
                 if not state:
                     state["average"] = torch.zeros_like(weight)
                 state["average"].lerp_(weight.grad, 1 - group["momentum"])
+                state["average"] = nn.functional.hardshrink(state["average"], _MIN_MOMENTUM)
                 gradient = weight.grad.lerp(state["average"], group["momentum"])
                 step = orthogonalize(gradient.flatten(1))
                 size = group["lr"] * _ADAMW_RMS * math.sqrt(max(step.shape))

@@ -12,6 +12,7 @@ from lib.runtime.defaults import VOID
 from lib.training import Recipe, RunSettings
 from lib.training.fusion_crops import FusionCrops
 from lib.training.motion_targets import motion_target
+from lib.training.optimizers import Muon
 from lib.training.run_folder import read_log
 from lib.training.scenes import synthetic_motion
 from scenes import make_scene, make_scenes
@@ -138,3 +139,12 @@ def test_a_run_resumes_with_its_own_losses(tmp_path, monkeypatch):
     torch.save(checkpoint, path)
     assert "motion" not in train(start, 3, path)
     assert "motion" not in train(start, 4, path)
+
+
+def test_the_momentum_of_a_dead_channel_never_becomes_denormal():
+    weight = torch.nn.Parameter(torch.ones(2, 2))
+    optimizer, weight.grad = Muon([weight], lr=0.1, momentum=0.6), torch.eye(2)
+    for _ in range(250):
+        optimizer.step()
+        weight.grad[1] = 0
+    assert optimizer.state[weight]["average"].count_nonzero() == 1
