@@ -227,7 +227,7 @@ def test_evaluation_passes_the_neighbors(davis, errors, flow):
 
 
 @pytest.mark.parametrize("is_davis", [True, False])
-def test_training_augments_the_neighbors_with_the_frame(davis, errors, monkeypatch, is_davis):
+def test_training_augments_the_neighbors_with_the_frame(davis, monkeypatch, is_davis):
     for name in ("_MISSING_NEIGHBOR", "_WRONG_NEIGHBOR", "_COMPRESSED"):
         monkeypatch.setattr(augmentation, name, 0)
     root = davis.parents[3]
@@ -237,6 +237,8 @@ def test_training_augments_the_neighbors_with_the_frame(davis, errors, monkeypat
     recipe = Recipe(batch_size=1, quarter_turns=True)
     crops = FusionCrops(dataset.subset([1]), recipe, model=model, scales=scales, still_images=())
     assert sum(crops[idx]["descriptors"][:N_WARPING_DESCRIPTORS].any() for idx in range(6)) >= 3
+    examples = [example for window in crops.windows for example in window.values()]
+    errors = [np.float32(each.inputs[0][:N_WARPING_DESCRIPTORS]) for each in examples]
     assert count_neighbors(errors) == 6 * [2]
 
 

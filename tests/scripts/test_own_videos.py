@@ -185,6 +185,7 @@ def test_only_the_recipes_for_davis_recolor_and_enlarge_the_frames(options, is_v
         return [np.zeros((1, 8, 8))] * 6, np.zeros((1, 1), int)
 
     monkeypatch.setattr(crops, "compute_inputs", record)
+    monkeypatch.setattr(fusion_crops, "_REHEARSED", 0)  # This test concerns the real frames.
     monkeypatch.setattr(fusion_crops, "_pad", lambda *_: None)
     for number in range(40):
         crops._make_example(number)
