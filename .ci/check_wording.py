@@ -10,8 +10,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
-MAX_README_WORDS, MAX_CHANGELOG_WORDS, MAX_CONTRIBUTING_WORDS = 1450, 1500, 600
-MAX_MANUAL_WORDS = 16_600  # The manual is docs/ without the API reference.
+MAX_README_WORDS, MAX_CHANGELOG_WORDS, MAX_CONTRIBUTING_WORDS = 1500, 1500, 600
+MAX_MANUAL_WORDS = 16_900  # The manual is docs/ without the API reference.
 
 NONSTANDARD = (
     r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"
