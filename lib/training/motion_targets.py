@@ -52,6 +52,15 @@ def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: boo
     return torch.from_numpy(target * (objects > 0))
 
 
+def has_background(labels: np.ndarray) -> bool:
+    """Return True if one label covers at least half of the annotated pixels.
+
+    Otherwise, the labels are usually static classes, which need all channels of the embedding.
+    """
+    _, sizes = np.unique(labels[labels >= 0], return_counts=True)
+    return bool(2 * sizes.max(initial=0) >= sizes.sum())
+
+
 def _average(motion: np.ndarray, segments: np.ndarray) -> np.ndarray:
     """Replace the motion (2, H, W) of each pixel by the mean of its segment."""
     segment_idx = renumber(segments)

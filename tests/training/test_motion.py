@@ -108,6 +108,18 @@ def test_own_videos_get_a_few_crowds_that_contradict_no_annotation():
     assert (crowds[:, scene.annotations[0] == 0] != VOID).all()
 
 
+@pytest.mark.parametrize(("widths", "has_objects"), [((98, 15, 15), True), ((42, 43, 43), False)])
+def test_classes_without_a_background_train_all_channels_by_affinity(widths, has_objects):
+    model, scales, *_ = lib.load_model("fast_flow")
+    task = lib.FusionTask(model, scales, Recipe(), torch.autocast("cpu", enabled=False), still_images=())
+    classes = np.tile(np.repeat(np.int32([3, 1, 2]), widths), (96, 1))
+    crop = task.crops([make_scene("flow")._replace(annotations=[classes])])[0]
+    losses = task.losses(torch.utils.data.default_collate([crop]), 0)
+    losses["affinity"].backward()
+    assert (losses["motion"] > 0) == has_objects
+    assert model.fusion.output_conv.weight.grad[2:4].any() != has_objects
+
+
 def train(start, n_steps, resume=None):
     """Train in the current folder, and return the last line of the log that has losses."""
     recipe, data = Recipe(n_steps=n_steps, batch_size=1), lib.prepare_data(make_scenes("flow", 2), {})
