@@ -19,7 +19,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 from PIL import Image
 from scipy.ndimage import gaussian_filter
-from skimage.data import astronaut, coffee, rocket, stereo_motorcycle
+from skimage.color import gray2rgb
+from skimage.data import astronaut, coffee, gravel, rocket, stereo_motorcycle
 from skimage.draw import ellipse
 from skimage.transform import resize
 
@@ -48,6 +49,7 @@ from lib.runtime.defaults import (
     SHIPPED_WEIGHTS,
 )
 from lib.segmenter import Segmenter
+from lib.training.motion_targets import N_MOTION_FEATURES
 
 DOCS_DIR = Path(__file__).parent
 DEMO_DIR = REPO_ROOT / "demo"
@@ -66,6 +68,9 @@ OUR_COLOR = "#d55e00"  # in plots
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
 N_FEW_SPIXELS, WARPING_QUANTILE = 10, 0.9  # The figure of the warping errors shows a frame that gains much.
 CAMERA_ERROR, FASTEST_ERROR = 1, 3  # channels of `warping_errors`
+# Each center has a motion (dy, dx), in pixels per frame.
+MOVING_ELLIPSES = {(95, 165): (0, 2), (105, 270): (2, 0), (165, 255): (0, -2), (170, 160): (-2, 0)}
+ELLIPSE_RADII = 48, 72
 DETAIL_SIZE = 1.3  # relative to the bounding box of the object
 TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
 # One of the two middle videos among the eight of DAVIS 2017 val with several objects, by the J&F of
@@ -171,6 +176,29 @@ def make_warping(davis_root: Path) -> None:
         "Superpixels with warping errors": guided,
     }
     _save(_joined([_named_row(upper), _named_row(lower)], axis=0), "warping.jpg")
+
+
+def make_embedding() -> None:
+    """Make `embedding.jpg`: overlapping, camouflaged ellipses, their embedding and their superpixels."""
+    texture, (height, width) = gray2rgb(gravel()), PANEL_SHAPE
+    frames = np.stack(3 * [texture[:height, :width]])
+    for time, frame in enumerate(frames, start=-1):
+        for idx, (center, (dy, dx)) in enumerate(MOVING_ELLIPSES.items()):
+            rows, cols = ellipse(*center, *ELLIPSE_RADII, rotation=idx)
+            frame[rows + time * dy, cols + time * dx] = np.rot90(texture[::-1], idx)[rows, cols]
+    previous, frame, following = frames
+    segmenter, neighbors = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS), (previous, following)
+    labels = segmenter(frame, N_FEW_SPIXELS, neighbors=neighbors).labels
+    embedding = segmenter.encode(segmenter.prepare(frame, neighbors=neighbors), N_FEW_SPIXELS).embedding
+    embedding = resize(embedding[0].movedim(0, -1).numpy(), PANEL_SHAPE)
+    affinity, motion = np.split(embedding, [-N_MOTION_FEATURES], axis=2)
+    distance = np.linalg.norm(affinity - np.median(affinity, axis=(0, 1)), axis=2)
+    panels = {
+        "Channels 1 and 2: distance from the background": colormaps["gray_r"](distance, bytes=True)[..., :3],
+        "Channels 3 and 4: direction of motion": draw_flow(np.dstack([motion, -motion]))[:height, :width],
+        f"{N_FEW_SPIXELS} superpixels": draw_boundaries(frame, labels, width=2),
+    }
+    _save(_named_row(panels), "embedding.jpg")
 
 
 def draw_flow_row(davis_root: Path) -> np.ndarray:
@@ -439,6 +467,7 @@ if __name__ == "__main__":
     make_comparisons(args.davis_root)
     make_warping(args.davis_root)
     make_animation(args.davis2017_root)
+    make_embedding()
     make_rims()
     make_adaptation()
     make_video()

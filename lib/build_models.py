@@ -44,8 +44,8 @@ def build_fast_model(**arguments: Any) -> LoadedModel:
 
 def build_flow_composite(base: LoadedModel, **arguments: Any) -> LoadedModel:
     """Build a composite for optical flow on a trained base model, like `fast_flow` on `fast`."""
-    # The weights were chosen on the five validation videos among the training videos of DAVIS 2016.
-    fusion = {"n_extra_features": 4, "embedding_weight": 100.0, "boundary_weight": 8.0}
+    # The weights were chosen on development videos. Higher ones spend superpixels on waves and parallax.
+    fusion = {"n_extra_features": 4, "embedding_weight": 85.0, "boundary_weight": 4.0}
     if base.model.with_contours:
         arguments.setdefault("takes_neighbors", True)
     return _build_composite(base, fusion, n_extra_channels=N_FLOW_CHANNELS, takes_flow=True, **arguments)

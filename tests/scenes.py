@@ -4,6 +4,7 @@ from pathlib import Path
 
 import numpy as np
 from PIL import Image
+from scipy import ndimage
 from skimage.data import astronaut, gravel
 
 from lib.datasets.base import SegmentedImage
@@ -83,3 +84,28 @@ def move_disks(paths, shape=(96, 160), radius=13):
             coat = np.roll(ground[::-1], center, axis=(0, 1)) // 2 + np.uint8([170, 0, 0])
             frames[idx][inside], labels[idx][inside] = coat[inside], label
     return frames, labels
+
+
+def film_camouflaged(disks, seed, *, speed=2.0, pan=0.0, waves=0.0, shape=(240, 320)):
+    """Return three frames of disks with the texture of the ground, and the labels of the middle frame.
+
+    Each disk is (row, column, radius), and moves at a right angle to the one before it. The speeds of the
+    disks, the camera and the waves of the ground are in pixels per frame.
+    """
+    rng, yx = np.random.default_rng(seed), np.indices(shape)
+    angles = rng.uniform(0, 2 * np.pi) + np.pi / 2 * np.arange(len(disks))
+    origins = rng.uniform(0, 500, (len(disks) + 1, 2, 1, 1))
+    swell = ndimage.gaussian_filter(rng.normal(size=yx.shape), (0, 16, 16))
+    frames, labels = [], np.zeros((3, *shape), np.uint8)
+    for time in (-1, 0, 1):
+        seen = yx + time * pan * np.reshape([0.6, 0.8], (2, 1, 1))
+        sources = seen + origins[0] + time * waves * swell / swell.std()
+        for label, ((row, col, radius), angle) in enumerate(zip(disks, angles, strict=True), 1):
+            center = np.add((row, col), time * speed * np.array([np.sin(angle), np.cos(angle)]))
+            offsets = seen - center[:, None, None]
+            inside = np.hypot(*offsets) < radius
+            sources = np.where(inside, offsets + origins[label], sources)
+            labels[time + 1][inside] = label
+        gray = ndimage.map_coordinates(GRAVEL, sources, float, order=1, mode="mirror")
+        frames.append(np.dstack(3 * [rng.normal(gray, 2).clip(0, 255).astype(np.uint8)]))
+    return frames, labels[1]

@@ -72,7 +72,7 @@ def test_depth_scene(with_depth, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.899, 0.392]), ("flow", [0.884, 0.333]), ("fast", [0.885, 0.383])]
+    ("name", "expected"), [("fast_flow", [0.908, 0.369]), ("flow", [0.884, 0.333]), ("fast", [0.885, 0.383])]
 )
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
