@@ -76,7 +76,7 @@ def _read_curves(log: Log, max_points: int | None = None) -> dict[str, np.ndarra
     curves = {}
     for key in dict.fromkeys(key for line in log for key in line):
         if points := [(line["step"], line[key]) for line in log if line.get(key) is not None]:
-            parts = np.array_split(np.array(points), min(len(points), max_points or len(points)))
+            parts: list[np.ndarray] = np.array_split(points, min(len(points), max_points or len(points)))
             curves[key] = np.array([np.median(part, axis=0) for part in parts])
     return curves
 

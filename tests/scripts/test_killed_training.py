@@ -20,7 +20,7 @@ import train_base_model
 from lib.training import run_folder
 
 # Both lines save time, as in shortcuts.py.
-run_folder.draw_training = lambda log, path: path.touch()
+run_folder.draw_training = lambda log, path, *_: path.touch()
 torch.serialization.set_crc32_options(False)
 train_base_model.main()
 """
