@@ -108,11 +108,14 @@ def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
         episode.click()
         point, is_positive = episode.clicks[-1]
         assert episode.truth[point] == is_positive != episode.mask[point]
-    scores = []
-    for n_steps in (1, 24):
-        lib.train_click_network(examples, examples[-1:], tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
-        scores.append(validate(load_click_network(tmp_path / f"{n_steps}.pth"), 3 * examples))
-    assert scores[1] > scores[0] + 0.1
+
+    def score(n_steps, seed):
+        path = tmp_path / f"{n_steps}_{seed}.pth"
+        lib.train_click_network(examples, examples[-1:], path, n_steps=n_steps, seed=seed)
+        return validate(load_click_network(path), 3 * examples)
+
+    # The gain of a single run this short ranges from 0.03 to 0.5.
+    assert np.mean([score(24, seed) - score(1, seed) for seed in range(3)]) > 0.2
 
 
 @pytest.mark.slow
