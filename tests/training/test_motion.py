@@ -1,5 +1,6 @@
 """A flow model learns the motion of each object: its targets, its loss, its scenes and its runs."""
 
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -118,6 +119,15 @@ def test_classes_without_a_background_train_all_channels_by_affinity(widths, has
     losses["affinity"].backward()
     assert (losses["motion"] > 0) == has_objects
     assert model.fusion.output_conv.weight.grad[2:4].any() != has_objects
+
+
+def test_own_videos_with_stored_flow_need_no_opencv(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "cv2", None)
+    monkeypatch.delitem(sys.modules, synthetic_motion.__name__)
+    monkeypatch.delattr(sys.modules[synthetic_motion.__package__], "synthetic_motion")
+    monkeypatch.setattr("lib.training.fusion_crops._REHEARSED", 1)
+    assert build_crops(make_scene("flow"), keeps_appearance=True)[0]["motion"].any()
+    assert "without OpenCV" in caplog.text
 
 
 def train(start, n_steps, resume=None):
