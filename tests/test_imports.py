@@ -1,4 +1,4 @@
-"""Imports follow the map in CONTRIBUTING.md. import-linter cannot check this, because it omits model.py."""
+"""Imports follow the map in CONTRIBUTING.md."""
 
 import ast
 import re

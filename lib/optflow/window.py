@@ -111,9 +111,8 @@ class FrameWindow:
         if self.settings.single_shot or first < 0 or second >= self.n_frames:
             return False
         if (first, second) not in self._shot_changes:
-            detect = partial(
-                self._detect_shot_change, first, second
-            )  # The cache lets only one thread run it.
+            # Through the cache, only one thread runs the detection.
+            detect = partial(self._detect_shot_change, first, second)
             self._shot_changes[first, second] = self.cache.get(self._key, first, ("shot", second), detect)
         return self._shot_changes[first, second]
 
@@ -136,7 +135,8 @@ class FrameWindow:
 
     def _measure_speed(self, idx: int) -> float:
         """Return the speed of the objects in a frame. The slowest ones show only across several frames."""
-        adjacent, distant = idx - 1 if idx else 1, max(0, idx - SUGGESTED_GAP)
+        adjacent = idx - 1 if idx else 1
+        distant = max(0, idx - SUGGESTED_GAP)
         if adjacent == self.n_frames or self.changes_shot(*sorted((idx, adjacent))):
             return 0.0
         speed = measure_speed(*self._show(idx, adjacent), self.flow(idx, adjacent))

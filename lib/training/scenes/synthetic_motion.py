@@ -41,10 +41,8 @@ _MAX_HOLES, _HOLE_RADII = 6, (3, 24)  # Lengths are ranges in pixels.
 _MAX_BARS, _BAR_WIDTHS = 4, (3, 13)
 
 _WAVE_SPEEDS = 0.15, 0.8  # range, relative to the speed of the objects
-_MAX_WAVE_SPEED, _MAX_WAVE_KNOTS = (
-    4,
-    24,
-)  # Objects above this speed, in pixels per frame, get no faster waves.
+_MAX_WAVE_SPEED = 4  # Objects above this speed, in pixels per frame, get no faster waves.
+_MAX_WAVE_KNOTS = 24  # per side of the image; more knots make shorter waves
 _CROWD_SPREAD = 70  # pixels; standard deviation of the distance between two camouflaged objects
 # A blob is a deformed disk. Its radius is a fraction of the frame's shorter side, and the deformation is a
 # fraction of that radius.
