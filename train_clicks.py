@@ -7,7 +7,8 @@ of BSDS500 and DAVIS. Held-out images of these sets choose the checkpoint. The d
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from argparse import Namespace
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import lib
@@ -50,7 +51,11 @@ def build_parser() -> cli.Parser:
 
 def main(argv: Sequence[str] | None = None) -> Path:
     """Train, and return the path of the checkpoint."""
-    args = build_parser().parse_args(argv)
+    return run(build_parser().parse_args(argv), lib.train_click_network)
+
+
+def run(args: Namespace, train_network: Callable[..., None]) -> Path:
+    """Generate the scenes, and pass them to a function with the signature of `train_click_network`."""
     need("cv2", lib.NEEDS_OPENCV)
     out = args.out_dir / CLICK_WEIGHTS.name
     if out.exists():
@@ -68,7 +73,7 @@ def main(argv: Sequence[str] | None = None) -> Path:
         n_val_scenes = max(1, args.n_scenes // SCENES_PER_VALIDATION_SCENE)
         val = lib.build_click_examples(val_data, n_val_scenes, "validation")
         train = lib.build_click_examples(train_data, args.n_scenes, "training")
-        lib.train_click_network(train, val, out, n_steps=args.train_iter, seed=args.seed)
+        train_network(train, val, out, n_steps=args.train_iter, seed=args.seed)
     logging.log(RESULT, "saved the network; use it with Superpixels.selector(weights=%r)", str(out))
     return out
 

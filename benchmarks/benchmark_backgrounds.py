@@ -1,7 +1,8 @@
 """Evaluate clicks on backgrounds, and count the clicks on an object that select its background too.
 
 The objects come from the tenth of DUTS-TR that train_clicks.py holds out. The largest one of each image is
-shown in that image, and on one of five backdrops. The simulated clicks are those of benchmark_clicks.py.
+shown in that image, and on one of five backdrops. These are drawn differently than in training. The simulated
+clicks are those of benchmark_clicks.py.
 
     python -m benchmarks.benchmark_backgrounds --duts_root DUTS-TR
 """

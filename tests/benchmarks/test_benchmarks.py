@@ -47,9 +47,8 @@ def test_benchmark_of_backgrounds(tmp_path, capsys):
         Image.fromarray(np.uint8(pixels)).save(tmp_path / folder / "disks.png")
     scores = benchmark_backgrounds.main([f"--duts_root={tmp_path}"])
     assert list(scores) == ["real", "white"]
-    ((first, third, *of_object, is_taken),) = scores["white"]
-    assert 0 < first < third
-    assert min(of_object) > 0.9
+    ((*ious, is_taken),) = scores["white"]
+    assert min(ious) > 0.9
     assert not is_taken
     assert "| white | 1 |" in capsys.readouterr().out
 

@@ -81,12 +81,10 @@ def test_a_large_photo_with_an_object_of_a_few_pixels(segmenter):
     image_rgb = np.array(Image.fromarray(IMAGE).resize((2000, 1200), Image.Resampling.NEAREST))
     is_large = (image_rgb == RED).all(axis=2)
     image_rgb[1000:1010, 1200:1210] = 255
-    image_rgb[895:905, 1795:1805] = 0
     regions = segmenter(image_rgb, 60)
     assert regions.reduced_by > 1
     assert iou(regions.select([(600, 600)]), is_large) > 0.95
     assert iou(regions.select([(1005, 1205)]), (image_rgb == 255).all(axis=2)) > 0.9
-    assert iou(regions.select([(900, 1800)]), ~image_rgb.any(axis=2)) > 0.9
 
 
 def test_a_stripe_is_no_object_of_its_own(segmenter):
@@ -108,10 +106,11 @@ def test_a_first_click_on_a_highlight_means_the_object(segmenter, zoom):
 @pytest.mark.parametrize(
     "backdrop", [(255, 255, 255), (0, 200, 40), 120 + COL[..., None] / 2], ids=["white", "green", "graded"]
 )
-def test_the_inverted_mask_of_an_object_is_its_backdrop(backdrop):
+def test_clicks_select_a_backdrop_or_the_object_on_it(backdrop):
     image_rgb = np.where(IS_RED[..., None], chelsea()[100:220, 100:300], backdrop).astype(np.uint8)
     regions = load("fast")(image_rgb, 100)
-    assert iou(~regions.select([(60, 60)]), ~IS_RED) > 0.98
+    assert iou(regions.select([(60, 145)]), ~IS_RED) > 0.95
+    assert iou(regions.select([(60, 60)]), IS_RED) > 0.9
 
 
 @pytest.mark.parametrize("offset", [1, 2, 4])

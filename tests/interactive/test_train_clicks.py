@@ -11,12 +11,15 @@ from PIL import Image
 
 import lib
 import train_clicks
+from benchmarks import finetune_clicks
 from helpers import fails_with, write_davis_splits
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import load_click_network
+from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.signals import Stop, stop_flag
+from lib.training.clicks import examples as click_examples
 from lib.training.clicks.episodes import Episode
-from lib.training.clicks.run import validate
+from lib.training.clicks.run import finetune_on_backgrounds, validate
 from lib.training.run_folder import read_log
 from lib.training.scenes import propagation_clips
 from lib.training.scenes.click_scenes import SceneGenerator
@@ -66,6 +69,16 @@ def test_the_trained_network_answers_a_click(argv, capsys):
     assert "would be overwritten" in fails_with(train_clicks.main, argv, capsys)
 
 
+@pytest.mark.slow
+def test_a_fine_tuned_network_starts_with_the_masks_of_its_teacher(argv):
+    weights = finetune_clicks.main([*argv, "--n_scenes=3", "--train_iter=2", str(CLICK_WEIGHTS)])
+    first, second = (line["drift"] for line in read_log(weights.with_suffix(".jsonl")))
+    assert first == pytest.approx(0, abs=1e-5)
+    assert second > 1e-5
+    regions = Segmenter.from_checkpoint()(make_scene().image_rgb, 20)
+    assert np.mean(regions.selector(weights=weights).add((48, 42)) == regions.select([(48, 42)])) > 0.99
+
+
 def test_validation_images_and_grabcut_are_not_trained_on(splits):
     for name in ("salient", "instances", "stills"):
         train, val = (getattr(data, name).image_files for data in splits)
@@ -86,16 +99,39 @@ def test_scenes_of_every_kind_show_objects(splits):
         if scene.annotations[0].any():
             kinds.add(scene.name)
     assert kinds >= {"photo", "instance", "mosaic", "pasted", "collage", "depth", "exact flow", "bars"}
+    assert kinds >= {"studio", "scenery", "segments"}
+
+
+@pytest.fixture
+def studio(splits, monkeypatch):
+    """An example with objects on a backdrop."""
+    generator = SceneGenerator(splits[0], np.random.default_rng(0))
+    scenes = iter(lambda: (generator._draw_studio(), None), None)
+    monkeypatch.setattr(click_examples, "_generate_scenes", lambda *_: scenes)
+    return lib.build_click_examples(splits[0], 2, "training")[0]
+
+
+def test_a_backdrop_is_a_target_as_a_whole_and_never_with_an_object(studio):
+    cues, rng, is_backdrop = ClickCues(studio.regions), np.random.default_rng(0), studio.labels == 0
+    truths = [Episode(studio, cues, rng).truth for _ in range(80)]
+    backdrops = [truth for truth in truths if truth[is_backdrop].any()]
+    assert 25 < len(backdrops) < 55
+    assert all(np.array_equal(truth, is_backdrop) for truth in backdrops)
 
 
 @pytest.mark.slow
-def test_a_simulated_negative_click_cannot_remove_a_distant_part(splits):
-    example = lib.build_click_examples(splits[0], 2, "training")[0]
-    episode = Episode(example._replace(propagated=None), ClickCues(example.regions), np.random.default_rng(0))
-    leaves = example.regions.leaves
+def test_fine_tuning_may_change_the_masks_of_backgrounds_freely(studio, tmp_path):
+    backdrops, out = [studio._replace(background_odds=1)], tmp_path / "clicks.pth"
+    finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), backdrops, backdrops, out, n_steps=2, seed=0)
+    assert [line["drift"] for line in read_log(out.with_suffix(".jsonl"))] == [0, 0]
+
+
+def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):
+    episode = Episode(studio._replace(background_odds=0), ClickCues(studio.regions), np.random.default_rng(0))
+    leaves = studio.regions.leaves
     near, far = leaves == leaves[0, 0], leaves == leaves[-1, -1]
     episode.mask, episode.clicks = near | far, [Click((0, 0), False)]
-    episode.answer(-torch.ones(len(example.regions.sizes)))
+    episode.answer(-torch.ones(len(studio.regions.sizes)))
     np.testing.assert_array_equal(episode.mask, far)
 
 

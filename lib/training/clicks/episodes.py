@@ -1,4 +1,4 @@
-"""Simulate a user who selects an object with clicks, or corrects a mask of it."""
+"""Simulate a user who selects an object or the background with clicks, or corrects a mask of it."""
 
 import math
 
@@ -14,7 +14,7 @@ from lib.training.scenes.clips import draw_log_uniform, draw_motion, warp
 # With these probabilities, the user wants two objects, or a part of one. Clicks thus overrule the saliency.
 _TWO_OBJECTS, _PART, _MIN_PART = 0.08, 0.1, 0.15
 _N_COARSE_LEVELS = 5  # Their superpixels define the parts.
-_WITHOUT_PARTS = "exact flow", "depth", "collage"  # In these scenes, a part would be arbitrary.
+_WITHOUT_PARTS = "exact flow", "depth", "collage", "segments"  # In these scenes, a part would be arbitrary.
 _PROPAGATED, _DAMAGED, _PAINTED = 0.7, 0.14, 0.04  # probabilities of the kinds of initial masks
 # These ranges are fractions of the square root of the area of the object.
 _DISPLACEMENTS, _BRUSH_WIDTHS, _STROKE_LENGTH = (0.002, 0.04), (0.1, 0.7), 0.3
@@ -30,6 +30,9 @@ class Episode:
         self._regions, self._cues, self._rng = example.regions, cues, rng
         self._image_rgb = example.image_rgb
         label, other = rng.choice(len(example.odds), 2, p=example.odds)
+        self.is_background = rng.random() < example.background_odds
+        if self.is_background:  # It is wanted as a whole, and never with an object.
+            label = other = 0
         self.truth, self.mask = example.labels == label, np.zeros(example.labels.shape, bool)
         if example.propagated is not None and rng.random() < _PROPAGATED:
             self.mask = example.propagated == label
@@ -37,7 +40,7 @@ class Episode:
             self.mask = self._damage(self.truth | (example.labels == rng.choice([label, other])))
         elif rng.random() < _PAINTED:
             self.mask = self._draw_stroke(self.truth) & self.truth
-        elif example.kind not in _WITHOUT_PARTS and rng.random() < _PART:
+        elif label and example.kind not in _WITHOUT_PARTS and rng.random() < _PART:
             self.truth = self._draw_part()
         if rng.random() < _TWO_OBJECTS:
             self.truth |= example.labels == other

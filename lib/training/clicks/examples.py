@@ -34,8 +34,9 @@ _MODELS_WITH_FLOW = {"fast_flow": 0.92, "fast": 0.08}
 _COUNTS, _DEPTH_WEIGHTS = (50, 60, 100, 100, 200, 200, 200, 200, 200, 400), (1, 2, 3)
 # After this many scenes, the masks of a clip are propagated. Skipping frames causes larger errors.
 _SCENES_PER_CLIP, _CLIP_STEP = 48, 2
-# An object is used if its own regions hold this fraction of it, and if it covers less than that of the image.
-_MIN_RECALL, _MAX_AREA = 0.5, 0.75
+_MIN_RECALL = 0.5  # An object is used if its own regions hold this fraction of it.
+# In these kinds of scenes, the background is one area, and the user wants it with these probabilities.
+_BACKGROUNDS = {"studio": 0.5, "scenery": 0.5, "shapes": 0.12, "exact flow": 0.08, "depth": 0.05}
 
 _load_segmenter = cache(Segmenter.from_checkpoint)
 
@@ -47,7 +48,8 @@ class ClickExample(NamedTuple):
     image_rgb: np.ndarray  # (H, W, 3), uint8
     regions: ClickRegions
     labels: np.ndarray  # (H, W)
-    odds: np.ndarray  # (n_labels,): the relative frequency with which each label is clicked
+    odds: np.ndarray  # (n_labels,): the relative frequency with which each object is clicked; 0 for label 0
+    background_odds: float  # the probability that the background is clicked instead
     propagated: np.ndarray | None  # (H, W): the labels as they were propagated from another frame
 
 
@@ -81,12 +83,15 @@ def build_click_examples(data: ClickData, n_scenes: int, name: str) -> list[Clic
         table = count_overlaps(labels, regions.leaves.ravel(), (int(labels.max()) + 1, len(regions.sizes)))
         table = table.toarray()
         areas, found = table.sum(axis=1), table.sum(axis=1, where=table > regions.sizes / 2)
-        odds = np.sqrt(areas) * (found > _MIN_RECALL * areas) * (areas < _MAX_AREA * labels.size)
+        odds = np.sqrt(areas) * (found > _MIN_RECALL * areas)
+        background_odds = _BACKGROUNDS.get(scene.name, 0) if odds[0] else 0
         odds[0] = 0
         if odds.any():
             labels = labels.astype(np.min_scalar_type(labels.max()))
             odds /= odds.sum()
-            examples.append(ClickExample(scene.name, scene.image_rgb, regions, labels, odds, propagated))
+            examples.append(
+                ClickExample(scene.name, scene.image_rgb, regions, labels, odds, background_odds, propagated)
+            )
     if not examples:
         raise RunError(f"no {name} scene shows an object; raise `n_scenes`")
     return examples

@@ -1,6 +1,7 @@
 """Train the click network on its own masks, so that it learns to correct its errors."""
 
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
@@ -39,26 +40,63 @@ _ADAPTED = {"shapes": 0.35, "pasted": 0.2, "mosaic": 0.1, "segments": 0.3, "inst
 _N_EMBEDDING, _SEPARATIONS, _SPREADS, _NOISES = 4, (0.6, 1.6), (0, 0.05, 0.15, 0.4), (0, 0.05, 0.1, 0.2)
 
 
+# Fine-tuning has a lower learning rate and a further loss term, and repeats the scenes with backgrounds.
+_FINETUNING_RATE, _DRIFT_WEIGHT = 7e-4, 30.0
+_BACKGROUND_KINDS, _N_BACKGROUND_REPEATS = ("studio", "scenery"), 4
+
+
 def train_click_network(
     train: Sequence[ClickExample], val: Sequence[ClickExample], out: Path, *, n_steps: int, seed: int
 ) -> None:
     """Train a new network on the CPU, and save it to the file `out`; see `train_on_streams`."""
     torch.manual_seed(seed)
-    network, rng, recipe = ClickNetwork(), np.random.default_rng(seed), replace(_RECIPE, n_steps=n_steps)
+    _train(ClickNetwork(), train, val, out, replace(_RECIPE, n_steps=n_steps), seed)
+
+
+def finetune_on_backgrounds(
+    teacher: ClickNetwork,
+    train: Sequence[ClickExample],
+    val: Sequence[ClickExample],
+    out: Path,
+    *,
+    n_steps: int,
+    seed: int,
+) -> None:
+    """Train a copy of a network to select backgrounds, while its masks of objects stay close to its own.
+
+    It trains without dropout and weight decay, which would change these masks.
+    """
+    backgrounds = [each for each in train if each.kind in _BACKGROUND_KINDS]
+    recipe = replace(_RECIPE, n_steps=n_steps, learning_rate=_FINETUNING_RATE)
+    network = deepcopy(teacher.eval()).requires_grad_()
+    _train(network, [*train, *_N_BACKGROUND_REPEATS * backgrounds], val, out, recipe, seed, teacher)
+
+
+def _train(
+    network: ClickNetwork,
+    train: Sequence[ClickExample],
+    val: Sequence[ClickExample],
+    out: Path,
+    recipe: Recipe,
+    seed: int,
+    teacher: ClickNetwork | None = None,
+) -> None:
+    rng = np.random.default_rng(seed)
     optimizers = build_optimizers(recipe, network, outputs=[network.output.weight])
-    optimizers[0].param_groups[0]["weight_decay"] = _WEIGHT_DECAY
+    optimizers[0].param_groups[0]["weight_decay"] = 0 if teacher else _WEIGHT_DECAY
     epoch = [*train, *(each for each in train if each.kind in _REPEATED_KINDS)]
     examples = cycle(epoch[idx] for idx in rng.permutation(len(epoch)))
-    streams = [_draw_losses(network, examples, rng) for _ in range(_N_STREAMS)]
+    streams = [_draw_losses(network, teacher, examples, rng) for _ in range(_N_STREAMS)]
+    weights = _TERM_WEIGHTS | ({"drift": _DRIFT_WEIGHT} if teacher else {})
     score = partial(validate, network, val)
-    train_on_streams(network, optimizers, streams, _TERM_WEIGHTS, score, recipe=recipe, rng=rng, out=out)
+    train_on_streams(network, optimizers, streams, weights, score, recipe=recipe, rng=rng, out=out)
 
 
 @torch.no_grad()
 def validate(network: ClickNetwork, examples: Sequence[ClickExample]) -> float:
     """Return the mean IoU after each of the first four clicks. Every call draws the same objects."""
+    was_training, ious = network.training, []
     network.eval()
-    ious = []
     for idx, example in enumerate(examples):
         image = network.encode(ClickCues(example.regions))
         episode = Episode(example, image.cues, np.random.default_rng(idx))
@@ -66,12 +104,15 @@ def validate(network: ClickNetwork, examples: Sequence[ClickExample]) -> float:
             if episode.iou < 1:
                 episode.answer(network(image, episode.click()[None])[-1, 0])
             ious.append(episode.iou)
-    network.train()
+    network.train(was_training)
     return fmean(ious)
 
 
 def _draw_losses(
-    network: ClickNetwork, examples: Iterator[ClickExample], rng: np.random.Generator
+    network: ClickNetwork,
+    teacher: ClickNetwork | None,
+    examples: Iterator[ClickExample],
+    rng: np.random.Generator,
 ) -> Iterator[dict[str, Tensor]]:
     """Yield the loss terms of one further click on a few objects of an image, without end."""
     for example in examples:
@@ -82,8 +123,13 @@ def _draw_losses(
             good_iou = rng.uniform(*_GOOD_IOUS)
             episodes = [each for each in episodes if each.iou < good_iou and rng.random() > _RESTART]
             episodes += [Episode(example, cues, rng) for _ in range(_N_EPISODES - len(episodes))]
-            logits = network(network.encode(cues), torch.stack([each.click() for each in episodes]))
+            clicks = torch.stack([each.click() for each in episodes])
+            logits = network(network.encode(cues), clicks)
             terms = _compute_terms(logits, episodes, cues)
+            if teacher:
+                with torch.no_grad():
+                    taught = teacher(teacher.encode(cues), clicks)[-1]
+                terms["drift"] = _measure_drift(logits[-1], taught, episodes, cues)
             for episode, own in zip(episodes, logits[-1], strict=True):
                 episode.answer(own)
             yield terms
@@ -116,6 +162,18 @@ def _compute_terms(logits: Tensor, episodes: Sequence[Episode], cues: ClickCues)
         "regret": (measure_iou(0) - iou).relu(),
     }
     return {name: (torch.tensor(_OUTPUT_WEIGHTS) @ term).mean() for name, term in terms.items()}
+
+
+def _measure_drift(logits: Tensor, taught: Tensor, episodes: Sequence[Episode], cues: ClickCues) -> Tensor:
+    """Return how far the logits (B, R) are from those of a teacher, in the episodes that select an object.
+
+    The measure grows with the Kullback-Leibler divergence, summed over the pixels and relative to the object.
+    """
+    entropy = partial(F.binary_cross_entropy_with_logits, target=taught.sigmoid(), reduction="none")
+    divergences = (entropy(logits) - entropy(taught)) @ cues.areas
+    areas = to_tensor(np.array([each.truth.mean() for each in episodes]))
+    is_object = torch.tensor([not each.is_background for each in episodes])
+    return (is_object * (divergences / areas).log1p()).mean()
 
 
 def _imitate_adapted_model(example: ClickExample, rng: np.random.Generator) -> ClickRegions:

@@ -12,6 +12,7 @@ import numpy as np
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.preprocessing.image import Neighbors
 from lib.training.augmentation import recolor, zoom_image
+from lib.training.scenes.backdrops import add_shadow_and_noise, draw_backdrop
 from lib.training.scenes.clips import Clip, degrade, draw_log_uniform, draw_motion, paste, warp
 from lib.training.scenes.shapes import draw_shapes
 from lib.training.scenes.synthetic_motion import move_objects
@@ -23,6 +24,11 @@ _MOSAIC_TILES = 2, 2, 3  # per axis
 _MAX_PASTED, _PASTED_SIDES, _TOUCHING = 5, (20, 130), 0.5
 _COLLAGE_SIZES, _FOLLOWED_SIZES = (0.45, 1), (0.12, 0.45)  # as fractions of the image
 _ROUND = 0.3  # probability that a silhouette is an ellipse
+_N_PRODUCTS, _PRODUCT_CONTRASTS = (1, 1, 1, 2, 3, 5), (1, 1, 1, 0.6, 0.3)  # of the objects on a backdrop
+# These are the size of a single object, and its deviation from the center, as fractions of the image.
+_PRODUCT_SIDES, _PRODUCT_OFFSET = (0.2, 0.7), 0.1
+_CUTOUT, _CUTOUT_SIZES = 0.2, (0.25, 0.9)  # probability that a silhouette replaces them, and its sizes
+_N_SCENERIES = 6  # Of this many images, the one with the plainest background is a scenery.
 _PAN_SPEEDS = 5, 2  # deviations of (dx, dy), in pixels per frame
 _WITH_BARS, _FOLLOWED_WITH_BARS = 0.15, 0.85  # probabilities
 _PICTURE_WIDTHS = 0.28, 0.55  # between the bars, as fractions of the frame
@@ -49,19 +55,21 @@ class SceneGenerator:
     def make_scene(self) -> SegmentedImage:
         """Return a scene, which may have depth, flow or adjacent frames."""
         kinds: dict[Callable[[], SegmentedImage], float] = {
-            self._draw_photo: 0.2,
-            self._draw_instance: 0.12,
-            self._draw_mosaic: 0.09,
+            self._draw_photo: 0.18,
+            self._draw_instance: 0.11,
+            self._draw_mosaic: 0.08,
             self._draw_pasted: 0.04,
-            self._draw_collage: 0.06,
-            self._draw_segments: 0.02,
-            self._draw_shapes: 0.08,
+            self._draw_collage: 0.05,
+            self._draw_studio: 0.06,
+            self._draw_scenery: 0.03,
+            self._draw_segments: 0.04,
+            self._draw_shapes: 0.07,
             partial(self._draw_shapes, is_crowd=True): 0.04,
-            partial(self._draw_shapes, with_flow=True): 0.08,
-            self._draw_depth: 0.08,
-            self._draw_moved: 0.06,
-            self._draw_followed: 0.06,
-            self._draw_frame: 0.07,
+            partial(self._draw_shapes, with_flow=True): 0.07,
+            self._draw_depth: 0.07,
+            self._draw_moved: 0.05,
+            self._draw_followed: 0.05,
+            self._draw_frame: 0.06,
         }
         return list(kinds)[self._rng.choice(len(kinds), p=list(kinds.values()))]()
 
@@ -91,7 +99,32 @@ class SceneGenerator:
         return self._shrink(SegmentedImage("instance", photo.image_rgb, [photo.annotations[0].clip(max=1)]))
 
     def _draw_segments(self) -> SegmentedImage:
+        """Return an image in which every segment is an object, such as the sky, a wall or a road."""
         return self._shrink(next(self._stills)._replace(name="segments"))
+
+    def _draw_scenery(self) -> SegmentedImage:
+        """Return an image whose background is mostly one area, such as the sky, water or a lawn."""
+        photos = [self._draw_photo() for _ in range(_N_SCENERIES)]
+        return min(photos, key=_measure_clutter)._replace(name="scenery")
+
+    def _draw_studio(self) -> SegmentedImage:
+        """Return objects on a backdrop. Some are pale, so a color like the backdrop's does not decide."""
+        rng, photos = self._rng, [self._draw_photo() for _ in range(self._rng.choice(_N_PRODUCTS))]
+        labels = np.zeros(photos[0].annotations[0].shape, np.int32)
+        backdrop, size = draw_backdrop(labels.shape, rng), np.array(labels.shape[::-1])
+        if rng.random() < _CUTOUT:
+            cutout = self._cover(backdrop, _CUTOUT_SIZES)
+            image_rgb, labels = cutout.image_rgb, cutout.annotations[0]
+        else:
+            image_rgb, spacing = backdrop.copy(), math.sqrt(len(photos))
+            for label, photo in enumerate(photos, start=1):
+                sprite = Clip([photo.image_rgb], [(photo.annotations[0] > 0).astype(np.uint8)])
+                center = size * rng.normal(1 / 2, _PRODUCT_OFFSET * spacing, (1, 2))
+                side = math.sqrt(labels.size) * rng.uniform(*_PRODUCT_SIDES) / spacing
+                paste(Clip([image_rgb], [labels]), sprite, center, side, label, rng)
+        contrast = rng.choice(_PRODUCT_CONTRASTS)
+        image_rgb = contrast * image_rgb + (1 - contrast) * backdrop
+        return SegmentedImage("studio", add_shadow_and_noise(image_rgb, labels > 0, rng), [labels])
 
     def _draw_mosaic(self) -> SegmentedImage:
         """Return a grid of images, whose objects are small and have their real surroundings."""
@@ -197,3 +230,9 @@ class SceneGenerator:
         image_rgb = scene.image_rgb * is_shown[:, None]
         neighbors = scene.neighbors.map(lambda frame: frame * is_shown[:, None])
         return SegmentedImage("bars", image_rgb, [labels * is_shown], neighbors=neighbors)
+
+
+def _measure_clutter(scene: SegmentedImage) -> float:
+    """Return the standard deviation of the colors of the background; infinity if there is none."""
+    colors = scene.image_rgb[scene.annotations[0] == 0]
+    return float(colors.std(axis=0).mean()) if len(colors) else math.inf
