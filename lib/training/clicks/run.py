@@ -64,7 +64,8 @@ def finetune_on_backgrounds(
 ) -> None:
     """Train a copy of a network to select backgrounds, while its masks of objects stay close to its own.
 
-    It trains without dropout and weight decay, which would change these masks.
+    It trains without dropout and weight decay, which would change these masks. In scenes with flow, they
+    may change freely, because the teacher may have been trained with another flow model.
     """
     backgrounds = [each for each in train if each.kind in _BACKGROUND_KINDS]
     recipe = replace(_RECIPE, n_steps=n_steps, learning_rate=_FINETUNING_RATE)
@@ -126,7 +127,9 @@ def _draw_losses(
             clicks = torch.stack([each.click() for each in episodes])
             logits = network(network.encode(cues), clicks)
             terms = _compute_terms(logits, episodes, cues)
-            if teacher:
+            if teacher and example.regions.embedding_kind == "motion":
+                terms["drift"] = torch.zeros(())
+            elif teacher:
                 with torch.no_grad():
                     taught = teacher(teacher.encode(cues), clicks)[-1]
                 terms["drift"] = _measure_drift(logits[-1], taught, episodes, cues)
