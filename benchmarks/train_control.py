@@ -1,8 +1,8 @@
 """Train the control of `fast_flow`, which shows how much of its gain comes from learning the objects.
 
-The control is the same fusion network without any input of motion. It trains with the same recipe, on the
-same DAVIS videos and the same pasted objects. Scenes whose objects differ from the background only by their
-motion would be label noise to it, so real frames replace them.
+The control is the same fusion network without any input of motion. It trains with the same recipe and seed,
+on the middle frames of the same scenes. It lacks the motion loss. Camouflaged objects would be label noise to
+it, so real frames replace them.
 
     python -m benchmarks.train_control --davis_root DAVIS2016 --bsds_root BSR --out_dir log_control
 """
@@ -40,9 +40,12 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
     start = lib.build_adapted_model(
         lib.load_model("fast"), **{name: getattr(flow_model, name) for name in names}
     )
+    # The flow only makes the scenes, such as those with slowed motion. The control never sees it.
+    videos = DAVISDataset(args.davis_root, args.davis_train_split)
+    lib.add_flow(videos, lib.choose_flow_settings(flow_model))
     run = lib.build_run(
         lib.load_model(resume) if resume else start,
-        lib.prepare_data(DAVISDataset(args.davis_root, args.davis_train_split), {}, resume=resume),
+        lib.prepare_data(videos, {}, resume=resume),
         recipe,
         RunSettings(out_dir=args.out_dir, n_workers=preset["nworkers"]),
         torch.device("cpu"),
@@ -65,7 +68,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--train_iter", type=positive_int, default=RECIPES["cpu"]["train_iter"], help="number of steps"
     )
-    parser.add_argument("--seed", type=non_negative_int, default=0, help="seed of the weights and the crops")
+    parser.add_argument("--seed", type=non_negative_int, default=1, help="seed of the weights and the crops")
     parser.add_argument("--resume", choices=["auto"], help="continue the run in --out_dir, if there is one")
     return parser
 

@@ -2,6 +2,7 @@
 
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -170,3 +171,25 @@ def test_the_momentum_of_a_dead_channel_never_becomes_denormal():
         optimizer.step()
         weight.grad[1] = 0
     assert optimizer.state[weight]["average"].count_nonzero() == 1
+
+
+@pytest.mark.slow
+def test_the_control_gets_the_middle_frames_of_the_flow_model(monkeypatch):
+    def record(_, image, *__):
+        shown.append(np.dstack([image.image_rgb, *image.annotations]))
+        return [], image.annotations[0]
+
+    camouflage = Mock(wraps=synthetic_motion.move_camouflaged)
+    monkeypatch.setattr(synthetic_motion, "move_camouflaged", camouflage)
+    monkeypatch.setattr(FusionCrops, "compute_inputs", record)
+    monkeypatch.setattr("lib.training.fusion_crops._pad", Mock())
+    scenes, shown = make_scenes("flow", 2, (64, 80)), []
+    streams = [
+        FusionCrops(scenes, Recipe(), model=each.model, scales=each.scales, still_images=scenes)
+        for each in (lib.load_model("fast_flow"), lib.build_adapted_model(lib.load_model("fast")))
+    ]
+    for number in range(60):
+        camouflage.reset_mock()
+        for crops in streams:
+            crops._make_example(number)
+        assert camouflage.call_count == (0 if np.array_equal(*shown[-2:]) else 1)
