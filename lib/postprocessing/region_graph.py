@@ -89,6 +89,7 @@ class RegionGraph(NamedTuple):
     extra_contours: np.ndarray | None = None  # (H, W), float32: boundary map of the extra channels
     features: np.ndarray | None = None  # (H, W, C), float32: pixel features; None without a boundary map
     parts: np.ndarray | None = None  # (n_regions,): part of a mask, or image of a batch, with its own count
+    n_motion_features: int = 0  # These last channels of `embedding` change when an object turns.
 
     def squared_differences(self) -> np.ndarray:
         """Return the squared difference of each mean feature across each edge, (E, C + K)."""

@@ -10,12 +10,20 @@ from torch import Tensor
 
 from lib.datasets.base import renumber
 from lib.networks.fusion import N_FLOW_DESCRIPTORS
+from lib.training.recipe import Recipe
+from model import FusionSSNModel
 
 N_MOTION_FEATURES = 2  # These last channels of the embedding learn (dy, dx).
 # A pixel belongs to another object if it moves across or against its segment at this speed. The fastest
 # objects have a speed of about 1. A lower limit would split off more limbs.
 _MAX_DEVIATION = 0.35
 _MIN_SPEED = 1e-6  # keeps the direction of a segment at rest finite
+
+
+def count_motion_features(model: FusionSSNModel, recipe: Recipe) -> int:
+    """Return the number of channels that learn the motion. The affinity loss keeps at least one channel."""
+    has_room = model.n_extra_features > N_MOTION_FEATURES
+    return N_MOTION_FEATURES if model.inputs.is_flow and recipe.learns_motion and has_room else 0
 
 
 def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: bool) -> Tensor:

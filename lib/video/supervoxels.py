@@ -66,10 +66,16 @@ def supervoxel_cost(graph: RegionGraph) -> np.ndarray:
 
 
 def _describe(frame: FrameRegions, n_embedding: int) -> RegionGraph:
-    """Return the graph of a frame with the features that all frames have. Its `leaves` list its regions."""
+    """Return the graph of a frame with the features that all frames have. Its `leaves` list its regions.
+
+    Motion only strengthens boundaries within the frame. As a feature, it would split an object that turns.
+    """
     graph, lengths = frame.graph, frame.graph.boundaries.lengths
-    means = np.hstack([frame.appearance, _EMBEDDING_WEIGHT * frame.embedding(n_embedding)])
-    boundaries = Boundaries(lengths, lengths * np.log(graph.boundary_strengths()))
+    steady, motion = np.hsplit(frame.embedding(n_embedding), [n_embedding - graph.n_motion_features])
+    means = np.hstack([frame.appearance, _EMBEDDING_WEIGHT * steady, np.zeros_like(motion)])
+    one, other = motion[graph.edges]
+    strengths = graph.boundary_strengths() + np.linalg.norm(one - other, axis=1)
+    boundaries = Boundaries(lengths, lengths * np.log(strengths))
     return RegionGraph(np.arange(len(frame)), graph.sizes, means, graph.edges, boundaries, graph.columns)
 
 

@@ -149,6 +149,7 @@ def test_the_affinity_loss_keeps_a_channel_of_any_embedding(n_features, is_adapt
     losses = train(lib.build_flow_composite(base, n_extra_features=n_features), 1)
     assert losses["affinity"] > 0
     assert ("motion" in losses) == (n_features > 2)
+    assert lib.load_model("log/last_model.pth").model.n_motion_features == (2 if n_features > 2 else 0)
 
 
 @pytest.mark.slow
