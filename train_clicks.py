@@ -1,14 +1,16 @@
 """Train the network that answers clicks in interactive segmentation, on the CPU.
 
 It trains on simulated clicks, in scenes that are generated from DUTS-TR, COCO MVal, and the training splits
-of BSDS500 and DAVIS. Held-out images of these sets choose the checkpoint. The defaults need 8 GB of memory.
+of BSDS500 and DAVIS. The first stage learns to select objects, and the second one fine-tunes the network on
+backgrounds. Held-out images choose the checkpoint of each stage. The defaults need 8 GB of memory.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from argparse import Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import lib
@@ -22,7 +24,10 @@ EXAMPLES = (
     "python %(prog)s --duts_root DUTS-TR --coco_root COCO_MVal --bsds_root BSR --davis_root DAVIS2017",
 )
 
+N_SCENES, N_STEPS = 3400, 12_000
+N_FINETUNING_SCENES, N_FINETUNING_STEPS = 2000, 1500
 SCENES_PER_VALIDATION_SCENE = 20
+FIRST_STAGE_NAME = "objects_model.pth"
 # These training images of BSDS500 are also in the GrabCut benchmark, which calls the first one 124080.
 IN_GRABCUT = {"124084", "153077", "153093", "181079", "209070", "271008", "326038", "388016", "65019"}
 
@@ -38,10 +43,18 @@ def build_parser() -> cli.Parser:
     ):
         text = f"read {dataset} from the folder that contains {folders}"
         parser.add_argument(f"--{name}_root", type=existing_dir, required=True, metavar="DIR", help=text)
-    text = "generate this many training scenes; each takes about 0.5 seconds and 2 MB of memory"
-    parser.add_argument("--n_scenes", type=positive_int, default=3400, metavar="N", help=text)
-    text = "train for this many steps"
-    parser.add_argument("--train_iter", type=positive_int, default=12000, metavar="N", help=text)
+    text = "skip the first stage, and fine-tune this click network"
+    parser.add_argument("--init_weights", type=Path, metavar="FILE", help=text)
+    text = (
+        "generate this many training scenes; each takes about 0.5 seconds and 2 MB of memory; "
+        f"default: {N_SCENES}, or {N_FINETUNING_SCENES} with --init_weights"
+    )
+    parser.add_argument("--n_scenes", type=positive_int, metavar="N", help=text)
+    text = (
+        f"train for this many steps, and fine-tune for an eighth as many; default: {N_STEPS}; "
+        f"with --init_weights, fine-tune for this many steps, by default {N_FINETUNING_STEPS}"
+    )
+    parser.add_argument("--train_iter", type=positive_int, metavar="N", help=text)
     text = "seed the initial weights and the simulated clicks"
     parser.add_argument("--seed", type=non_negative_int, default=0, help=text)
     text = f"write the best checkpoint, {CLICK_WEIGHTS.name}, and its log to this folder"
@@ -51,15 +64,36 @@ def build_parser() -> cli.Parser:
 
 def main(argv: Sequence[str] | None = None) -> Path:
     """Train, and return the path of the checkpoint."""
-    return run(build_parser().parse_args(argv), lib.train_click_network)
-
-
-def run(args: Namespace, train_network: Callable[..., None]) -> Path:
-    """Generate the scenes, and pass them to a function with the signature of `train_click_network`."""
+    args = build_parser().parse_args(argv)
     need("cv2", lib.NEEDS_OPENCV)
-    out = args.out_dir / CLICK_WEIGHTS.name
+    out, first_stage = args.out_dir / CLICK_WEIGHTS.name, args.out_dir / FIRST_STAGE_NAME
     if out.exists():
         raise InputError(f"{out} exists and would be overwritten; choose another --out_dir")
+    if first_stage.exists() and not args.init_weights:
+        advice = "give it as --init_weights, or choose another --out_dir"
+        raise InputError(f"{first_stage} exists and would be overwritten; {advice}")
+    network = lib.load_click_network(args.init_weights) if args.init_weights else None
+    n_scenes = args.n_scenes or (N_FINETUNING_SCENES if args.init_weights else N_SCENES)
+    n_steps = args.train_iter or (N_FINETUNING_STEPS if args.init_weights else N_STEPS)
+    train_data, val_data = open_data(args)
+
+    with lib.own_folder(args.out_dir):
+        n_val_scenes = max(1, n_scenes // SCENES_PER_VALIDATION_SCENE)
+        val = lib.build_click_examples(val_data, n_val_scenes, "validation")
+        train = lib.build_click_examples(train_data, n_scenes, "training")
+        if network is None:
+            logging.info("training on objects")
+            lib.train_click_network(train, val, first_stage, n_steps=n_steps, seed=args.seed)
+            network = lib.load_click_network(first_stage)
+            n_steps = math.ceil(n_steps * N_FINETUNING_STEPS / N_STEPS)
+        logging.info("fine-tuning on backgrounds")
+        lib.finetune_on_backgrounds(network, train, val, out, n_steps=n_steps, seed=args.seed)
+    logging.log(RESULT, "saved the network; use it with Superpixels.selector(weights=%r)", str(out))
+    return out
+
+
+def open_data(args: Namespace) -> list[lib.ClickData]:
+    """Return the images to train on, and those to validate on."""
     videos = [lib.DAVISDataset(args.davis_root, split, parameter="davis_root") for split in ("train", "val")]
     stills = lib.BSDSDataset(args.bsds_root, "train")
     kept = [idx for idx, file in enumerate(stills.image_files) if file.stem not in IN_GRABCUT]
@@ -67,15 +101,7 @@ def run(args: Namespace, train_network: Callable[..., None]) -> Path:
     salient = lib.FolderDataset(args.duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
     lib.check_mask_sizes(salient, instances, stills)
     splits = [*map(lib.split_by_content, (salient, instances, stills.subset(kept))), videos]
-    train_data, val_data = map(lib.ClickData._make, zip(*splits, strict=True))
-
-    with lib.own_folder(args.out_dir):
-        n_val_scenes = max(1, args.n_scenes // SCENES_PER_VALIDATION_SCENE)
-        val = lib.build_click_examples(val_data, n_val_scenes, "validation")
-        train = lib.build_click_examples(train_data, args.n_scenes, "training")
-        train_network(train, val, out, n_steps=args.train_iter, seed=args.seed)
-    logging.log(RESULT, "saved the network; use it with Superpixels.selector(weights=%r)", str(out))
-    return out
+    return [lib.ClickData(*split) for split in zip(*splits, strict=True)]
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ from PIL import Image
 
 import lib
 import train_clicks
-from benchmarks import finetune_clicks
 from helpers import fails_with, write_davis_splits
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import load_click_network
@@ -49,29 +48,37 @@ def argv(tmp_path, bsds_root, monkeypatch):
 
 
 @pytest.fixture
-def splits(argv, monkeypatch):
+def splits(argv):
     """The training and the validation data that the script chooses."""
-    with monkeypatch.context() as patch:
-        patch.setattr(lib, "build_click_examples", lambda data, *_: data)
-        patch.setattr(lib, "train_click_network", Mock())
-        train_clicks.main(argv)
-        return lib.train_click_network.call_args.args[:2]
+    return train_clicks.open_data(train_clicks.build_parser().parse_args(argv))
 
 
 @pytest.mark.slow
 def test_the_trained_network_answers_a_click(argv, capsys):
     weights = train_clicks.main([*argv, "--n_scenes=6", "--train_iter=2"])
-    log = read_log(weights.with_suffix(".jsonl"))
-    assert log[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "regret"}
+    objects, log = read_log(weights.with_name("objects_model.jsonl")), read_log(weights.with_suffix(".jsonl"))
+    assert (len(objects), len(log)) == (2, 1)
+    assert objects[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "regret"}
+    assert log[0].keys() == {*objects[0], "drift"}
     assert lib.read_checkpoint(weights)["score"] == max(line["score"] for line in log)
     regions = Segmenter.from_checkpoint()(make_scene().image_rgb, 20)
     assert (regions.selector(weights=weights).add((48, 42)) != regions.select([(48, 42)])).any()
     assert "would be overwritten" in fails_with(train_clicks.main, argv, capsys)
+    weights.unlink()  # as after an interruption
+    assert "give it as --init_weights" in fails_with(train_clicks.main, argv, capsys)
+
+
+@pytest.mark.parametrize("name", ["missing.pth", "fast_model.pth"])
+def test_wrong_initial_weights_are_reported_before_the_scenes_are_made(argv, name, capsys, monkeypatch):
+    monkeypatch.setattr(lib, "build_click_examples", Mock(side_effect=AssertionError))
+    options = [*argv, f"--init_weights={CLICK_WEIGHTS.with_name(name)}"]
+    assert name in fails_with(train_clicks.main, options, capsys)
 
 
 @pytest.mark.slow
 def test_a_fine_tuned_network_starts_with_the_masks_of_its_teacher(argv):
-    weights = finetune_clicks.main([*argv, "--n_scenes=3", "--train_iter=2", str(CLICK_WEIGHTS)])
+    weights = train_clicks.main([*argv, "--n_scenes=6", "--train_iter=2", f"--init_weights={CLICK_WEIGHTS}"])
+    assert not weights.with_name(train_clicks.FIRST_STAGE_NAME).exists()
     first, second = (line["drift"] for line in read_log(weights.with_suffix(".jsonl")))
     assert first == pytest.approx(0, abs=1e-5)
     assert second > 1e-5
@@ -120,10 +127,19 @@ def test_a_backdrop_is_a_target_as_a_whole_and_never_with_an_object(studio):
 
 
 @pytest.mark.slow
-def test_fine_tuning_may_change_the_masks_of_backgrounds_freely(studio, tmp_path):
-    backdrops, out = [studio._replace(background_odds=1)], tmp_path / "clicks.pth"
-    finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), backdrops, backdrops, out, n_steps=2, seed=0)
-    assert [line["drift"] for line in read_log(out.with_suffix(".jsonl"))] == [0, 0]
+@pytest.mark.parametrize(
+    ("background_odds", "kind", "is_free"), [(1, "learned", True), (0, "motion", True), (0, "learned", False)]
+)
+def test_fine_tuning_may_change_backgrounds_and_scenes_with_flow(
+    studio, tmp_path, background_odds, kind, is_free
+):
+    regions = studio.regions._replace(embedding=np.ones((len(studio.regions.sizes), 4)), embedding_kind=kind)
+    examples, out = (
+        [studio._replace(background_odds=background_odds, regions=regions)],
+        tmp_path / "clicks.pth",
+    )
+    finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), examples, examples, out, n_steps=2, seed=0)
+    assert (read_log(out.with_suffix(".jsonl"))[-1]["drift"] == 0) == is_free
 
 
 def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):

@@ -39,7 +39,6 @@ _IOU_OFFSET, _ENTROPY_OFFSET = 0.15, 0.5  # With lower values, the small errors 
 _ADAPTED = {"shapes": 0.35, "pasted": 0.2, "mosaic": 0.1, "segments": 0.3, "instance": 0.05}
 _N_EMBEDDING, _SEPARATIONS, _SPREADS, _NOISES = 4, (0.6, 1.6), (0, 0.05, 0.15, 0.4), (0, 0.05, 0.1, 0.2)
 
-
 # Fine-tuning has a lower learning rate and a further loss term, and repeats the scenes with backgrounds.
 _FINETUNING_RATE, _DRIFT_WEIGHT = 7e-4, 30.0
 _BACKGROUND_KINDS, _N_BACKGROUND_REPEATS = ("studio", "scenery"), 4
@@ -48,8 +47,9 @@ _BACKGROUND_KINDS, _N_BACKGROUND_REPEATS = ("studio", "scenery"), 4
 def train_click_network(
     train: Sequence[ClickExample], val: Sequence[ClickExample], out: Path, *, n_steps: int, seed: int
 ) -> None:
-    """Train a new network on the CPU, and save it to the file `out`; see `train_on_streams`."""
+    """Train a new network to select objects, and save it to the file `out`; see `train_on_streams`."""
     torch.manual_seed(seed)
+    train, val = ([each._replace(background_odds=0) for each in split] for split in (train, val))
     _train(ClickNetwork(), train, val, out, replace(_RECIPE, n_steps=n_steps), seed)
 
 
