@@ -5,9 +5,9 @@ the mean IoU after some clicks, and the mean number of clicks that reach an IoU 
 NoC@90), at most 20. The baselines get the same clicks as disks, on images that are downsampled by 4, because
 they take seconds per click at full size.
 
-The data is a folder of images with a folder of masks of the same names, or the 13th frame of each DAVIS
-video. In a mask, 0 is the background. The value 128 is void if the mask also has 255, as in the GrabCut data.
-On DAVIS, a flow model gets the DIS flow to the next and to the previous frame.
+The data is a folder of images with a folder of masks of the same names, or five evenly spaced frames of each
+DAVIS video. In a mask, 0 is the background. The value 128 is void if the mask also has 255, as in the GrabCut
+data. On DAVIS, a flow model gets the DIS flow to the next and to the previous frame.
 The benchmark needs OpenCV: pip install opencv-python-headless
 """
 
@@ -28,7 +28,7 @@ from lib.datasets.davis import read_split
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
 from ssn_superpixels import Segmenter, Superpixels
 
-FRAME = "00012"
+N_FRAMES = 5  # of each DAVIS video
 N_CLICKS, TARGET_IOUS = 20, (0.85, 0.90)
 REPORTED = 1, 2, 3, 5, 8  # The IoU is reported after these numbers of clicks.
 REDUCED, RADIUS = 4, 2  # The downsampling factor of the baselines, and the radius of a click in their pixels.
@@ -158,12 +158,17 @@ def list_samples(args: argparse.Namespace) -> dict[str, tuple[Path, Path]]:
             raise ValueError(f"{args.images} contains no images")
         return {name: (image, masks[name]) for name, image in images.items()}
     root = args.davis_root / "DAVIS"
-    frames = {frame.parent.name: frame for frame in sorted(root.glob(f"JPEGImages/480p/*/{FRAME}.jpg"))}
-    videos = read_split(str(args.videos), parameter="videos") if args.videos else frames
-    names = [name for name in frames if name in videos]
-    if not names:
-        raise ValueError(f"no video of {root}/JPEGImages/480p has a frame {FRAME}.jpg")
-    return {name: (frames[name], root / f"Annotations/480p/{name}/{FRAME}.png") for name in names}
+    videos = read_split(str(args.videos), parameter="videos") if args.videos else None
+    samples = {}
+    for folder in sorted(root.glob("Annotations/480p/*/")):
+        files = list(list_images(folder).values())
+        if files and (videos is None or folder.name in videos):
+            for idx in np.linspace(0, len(files) - 1, N_FRAMES + 2)[1:-1].astype(int):
+                name = f"{folder.name}/{files[idx].stem}"
+                samples[name] = root / f"JPEGImages/480p/{name}.jpg", files[idx]
+    if not samples:
+        raise ValueError(f"{root}/Annotations/480p has no masks of these videos")
+    return samples
 
 
 def list_images(folder: Path) -> dict[str, Path]:

@@ -25,7 +25,7 @@ def test_benchmark_of_one_device(bsds_root, capsys, monkeypatch):
 
 
 def test_benchmark_of_clicks(davis_root, capsys, monkeypatch):
-    monkeypatch.setattr(benchmark_clicks, "FRAME", "00001")
+    monkeypatch.setattr(benchmark_clicks, "N_FRAMES", 1)
     results = benchmark_clicks.main([f"--davis2017_root={davis_root}", "--nspix=20", "--compare"])
     assert list(results) == ["select", "grab_cut", "walk_pixels"]
     assert all(ious[-1] > max(0.85, ious[0]) for ious in results["select"])
