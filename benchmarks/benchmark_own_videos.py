@@ -5,7 +5,7 @@ late frames test. The generated fish are always included, and are tested on othe
 fine-tuned with the default recipe, and the control is adapted without flow. Both runs are repeated with each
 seed, and their `last_model.pth` is evaluated at 50 superpixels. An interrupted benchmark continues its runs.
 
-A run takes two to five minutes on one core. See convert_videos.py for the downloads.
+A run takes two to eight minutes on one core. See convert_videos.py for the downloads.
 
     python -m benchmarks.benchmark_own_videos --sbi2015 SBI2015_dataset --xiph svxbench --out_dir own_videos
 """

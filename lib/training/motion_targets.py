@@ -5,6 +5,7 @@ It is averaged from the network's own input, so it needs no true flow, and is as
 
 import numpy as np
 import torch
+from scipy.ndimage import maximum_filter, minimum_filter
 from skimage import measure
 from torch import Tensor
 
@@ -18,6 +19,9 @@ N_MOTION_FEATURES = 2  # These last channels of the embedding learn (dy, dx).
 # objects have a speed of about 1. A lower limit would split off more limbs.
 _MAX_DEVIATION = 0.35
 _MIN_SPEED = 1e-6  # keeps the direction of a segment at rest finite
+# These are widths of square windows, in pixels. The outline of such an object lies within the first one,
+# because flow is blurred. An annotated boundary is still learned within the second one.
+_OUTLINE_WINDOW, _BOUNDARY_WINDOW = 17, 5
 
 
 def count_motion_features(model: FusionSSNModel, recipe: Recipe) -> int:
@@ -26,8 +30,8 @@ def count_motion_features(model: FusionSSNModel, recipe: Recipe) -> int:
     return N_MOTION_FEATURES if model.inputs.is_flow and recipe.learns_motion and has_room else 0
 
 
-def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: bool) -> Tensor:
-    """Return the mean motion of each pixel's object, or zero on the background.
+def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: bool) -> tuple[Tensor, Tensor]:
+    """Return the mean motion of each pixel's object, and the pixels at which the annotation is complete.
 
     Parameters
     ----------
@@ -42,13 +46,17 @@ def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: boo
 
     Returns
     -------
-    Tensor, shape (2, H, W)
-        The motion (dy, dx) relative to the camera, in the unit of the descriptors.
+    motion : Tensor, shape (2, H, W)
+        The motion (dy, dx) relative to the camera, in the unit of the descriptors. It is 0 on the background.
+    is_complete : Tensor, shape (H, W), bool
+        False where a segment may hide the boundary between two objects. Training on these pixels would teach
+        the network to merge touching objects.
     """
     forward, backward, _ = descriptors[-N_FLOW_DESCRIPTORS:].split(2)
     motion, objects = (forward - backward).numpy() / 2, labels.clip(min=0)
     if are_instances:
-        return torch.from_numpy(_average(motion, objects) * (objects > 0))
+        target = torch.from_numpy(_average(motion, objects) * (objects > 0))
+        return target, torch.ones_like(target[0], dtype=torch.bool)
 
     components = measure.label(objects)
     means = _average(motion, components)
@@ -56,8 +64,11 @@ def motion_target(descriptors: Tensor, labels: np.ndarray, *, are_instances: boo
     # The speed along the direction is ignored, because blurred flow is too slow near boundaries.
     along = (motion * direction).sum(axis=0).clip(min=0)
     follows = np.hypot(*(motion - along * direction)) < _MAX_DEVIATION
-    target = np.where(follows, _average(motion, components * follows), motion)
-    return torch.from_numpy(target * (objects > 0))
+    motion = np.where(follows, _average(motion, components * follows), motion)
+    lowest, highest = minimum_filter(objects, _BOUNDARY_WINDOW), maximum_filter(objects, _BOUNDARY_WINDOW)
+    is_inner = (lowest == highest) & (objects > 0)
+    is_joined = is_inner & maximum_filter(is_inner & ~follows, _OUTLINE_WINDOW)
+    return torch.from_numpy(motion * (objects > 0)), torch.from_numpy(~is_joined)
 
 
 def has_background(labels: np.ndarray) -> bool:

@@ -24,7 +24,7 @@ def find_target(labels, dx, dy=0.0, *, are_instances=False):
     """Return the target (2, W) for one row of pixels."""
     forward = torch.tensor(np.stack(np.broadcast_arrays(dy, dx))).float()[:, None]
     descriptors = torch.cat([forward, -forward, forward.norm(dim=0).expand(2, -1, -1)])
-    return motion_target(descriptors, np.array([labels]), are_instances=are_instances)[:, 0].numpy()
+    return motion_target(descriptors, np.array([labels]), are_instances=are_instances)[0][:, 0].numpy()
 
 
 @pytest.mark.parametrize("are_instances", [False, True])
@@ -59,6 +59,17 @@ def test_the_loss_by_hand():
 def build_crops(scene, still_images=(), **recipe):
     model, scales, *_ = lib.load_model("fast_flow")
     return FusionCrops([scene], Recipe(**recipe), model=model, scales=scales, still_images=still_images)
+
+
+@pytest.mark.parametrize("speed", [4, -4], ids=["together", "opposite"])
+def test_a_mask_that_joins_two_objects_does_not_teach_that_they_have_no_boundary(speed):
+    scene, labels, dx = make_scene("flow"), np.zeros((96, 128), np.int32), np.zeros((96, 128, 1))
+    labels[24:72, 32:96], dx[24:72, 32:64], dx[24:72, 64:96] = 1, 4, speed
+    crop = build_crops(scene._replace(annotations=[labels], extra=np.float32(dx * [0, 1, 0, -1])))[0]
+    (is_trained,), (contours,) = crop["is_annotated"], crop["contours"]
+    assert is_trained[(contours > 0) | (crop["gt_labels"] == 0)].all()
+    fraction = is_trained[crop["gt_labels"] == 1].float().mean()
+    assert fraction == 1 if speed > 0 else fraction < 0.6
 
 
 def test_the_lowest_label_of_a_crop_without_background_still_moves():
