@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-from scipy.ndimage import binary_dilation, label
+from scipy.ndimage import binary_dilation, binary_erosion, label
 from skimage.draw import disk
 
 from lib.interactive.cues import Click
@@ -25,6 +25,7 @@ _DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
 # object around it, if there is one. It must cover this fraction of the image, and at least half of its
 # outline must have this strength in the boundary map.
 _MIN_OBJECT_AREA, _MIN_OUTLINE_STRENGTH = 0.002, 0.01
+_MAX_BORDER_FRACTION = 0.5  # A mask that covers more of the image border is the background.
 _FRAGMENT_PIXELS = 64  # A smaller component is a fragment.
 
 
@@ -74,7 +75,10 @@ def change_regions(regions: ClickRegions, mask: np.ndarray, click: Click, logits
 
 
 def _is_object(regions: ClickRegions, mask: np.ndarray) -> bool:
-    """Return False if a mask of whole regions is tiny, or an arbitrary part of a plain area."""
+    """Return False if a mask of whole regions is tiny, the background, or a part of a plain area."""
+    is_inside = regions.leaves != OUTSIDE
+    if mask[is_inside & ~binary_erosion(is_inside)].mean() > _MAX_BORDER_FRACTION:
+        return False
     is_outline = np.not_equal(*(regions.coverage(mask) > 0)[regions.edges])
     lengths, is_visible = regions.lengths[is_outline], regions.strengths[is_outline] >= _MIN_OUTLINE_STRENGTH
     is_large = mask.sum() >= _MIN_OBJECT_AREA * regions.sizes.sum()

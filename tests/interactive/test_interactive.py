@@ -81,10 +81,12 @@ def test_a_large_photo_with_an_object_of_a_few_pixels(segmenter):
     image_rgb = np.array(Image.fromarray(IMAGE).resize((2000, 1200), Image.Resampling.NEAREST))
     is_large = (image_rgb == RED).all(axis=2)
     image_rgb[1000:1010, 1200:1210] = 255
+    image_rgb[895:905, 1795:1805] = 0
     regions = segmenter(image_rgb, 60)
     assert regions.reduced_by > 1
     assert iou(regions.select([(600, 600)]), is_large) > 0.95
     assert iou(regions.select([(1005, 1205)]), (image_rgb == 255).all(axis=2)) > 0.9
+    assert iou(regions.select([(900, 1800)]), ~image_rgb.any(axis=2)) > 0.9
 
 
 def test_a_stripe_is_no_object_of_its_own(segmenter):
