@@ -2,7 +2,7 @@
 
 It trains on simulated clicks, in scenes that are generated from DUTS-TR, COCO MVal, and the training splits
 of BSDS500 and DAVIS. The first stage learns to select objects, and the second one fine-tunes the network on
-backgrounds. Held-out images choose the checkpoint of each stage. The defaults need 8 GB of memory.
+backgrounds. Held-out images choose the checkpoint of the first stage. The defaults need 8 GB of memory.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EXAMPLES = (
 )
 
 N_SCENES, N_STEPS = 3400, 12_000
-N_FINETUNING_SCENES, N_FINETUNING_STEPS = 2000, 1500
+N_FINETUNING_SCENES, N_FINETUNING_STEPS = 2000, 600
 SCENES_PER_VALIDATION_SCENE = 20
 FIRST_STAGE_NAME = "objects_model.pth"
 # These training images of BSDS500 are also in the GrabCut benchmark, which calls the first one 124080.
@@ -51,13 +51,13 @@ def build_parser() -> cli.Parser:
     )
     parser.add_argument("--n_scenes", type=positive_int, metavar="N", help=text)
     text = (
-        f"train for this many steps, and fine-tune for an eighth as many; default: {N_STEPS}; "
+        f"train for this many steps, and fine-tune for a twentieth as many; default: {N_STEPS}; "
         f"with --init_weights, fine-tune for this many steps, by default {N_FINETUNING_STEPS}"
     )
     parser.add_argument("--train_iter", type=positive_int, metavar="N", help=text)
     text = "seed the initial weights and the simulated clicks"
     parser.add_argument("--seed", type=non_negative_int, default=0, help=text)
-    text = f"write the best checkpoint, {CLICK_WEIGHTS.name}, and its log to this folder"
+    text = f"write the final checkpoint, {CLICK_WEIGHTS.name}, and its log to this folder"
     parser.add_argument("--out_dir", type=Path, default=Path("log_clicks"), metavar="DIR", help=text)
     return parser
 

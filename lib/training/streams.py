@@ -53,10 +53,12 @@ def train_on_streams(
     recipe: Recipe,
     rng: np.random.Generator,
     out: Path,
+    keeps_last: bool = False,
 ) -> None:
     """Train a network, and keep the weights with the best mean IoU (J) from `validate` in the file `out`.
 
     The loss terms and the scores are logged to a file of the same name with the extension .jsonl.
+    With `keeps_last`, the file holds the latest weights, whatever their score.
     """
     history: dict[str, list[float]] = defaultdict(list)
     start, best_score, n_steps = time.perf_counter(), -math.inf, recipe.n_steps
@@ -78,7 +80,7 @@ def train_on_streams(
 
         if step % math.ceil(n_steps / _N_REPORTS) == 0 or step == n_steps:
             score = validate()
-            if score >= best_score:
+            if keeps_last or score >= best_score:
                 best_score = score
                 save_checkpoint({"weights": network.state_dict(), "step": step, "score": score}, out)
             means = {name: fmean(values) for name, values in history.items()}

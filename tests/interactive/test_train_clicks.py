@@ -60,7 +60,9 @@ def test_the_trained_network_answers_a_click(argv, capsys):
     assert (len(objects), len(log)) == (2, 1)
     assert objects[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "regret"}
     assert log[0].keys() == {*objects[0], "drift"}
-    assert lib.read_checkpoint(weights)["score"] == max(line["score"] for line in log)
+    assert lib.read_checkpoint(weights.with_name("objects_model.pth"))["score"] == max(
+        line["score"] for line in objects
+    )
     regions = Segmenter.from_checkpoint()(make_scene().image_rgb, 20)
     assert (regions.selector(weights=weights).add((48, 42)) != regions.select([(48, 42)])).any()
     assert "would be overwritten" in fails_with(train_clicks.main, argv, capsys)
@@ -142,6 +144,14 @@ def test_fine_tuning_may_change_backgrounds_and_scenes_with_flow(
     assert (read_log(out.with_suffix(".jsonl"))[-1]["drift"] == 0) == is_free
 
 
+@pytest.mark.slow
+def test_fine_tuning_keeps_its_last_weights(studio, tmp_path, monkeypatch):
+    monkeypatch.setattr("lib.training.clicks.run.validate", Mock(side_effect=[0.9, 0.8]))
+    out = tmp_path / "clicks.pth"
+    finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), [studio], [studio], out, n_steps=2, seed=0)
+    assert lib.read_checkpoint(out)["step"] == 2
+
+
 def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):
     episode = Episode(studio._replace(background_odds=0), ClickCues(studio.regions), np.random.default_rng(0))
     leaves = studio.regions.leaves
@@ -166,8 +176,8 @@ def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
         lib.train_click_network(examples, examples[-1:], path, n_steps=n_steps, seed=seed)
         return validate(load_click_network(path), 3 * examples)
 
-    # The gain of a single run this short ranges from 0.03 to 0.5.
-    assert np.mean([score(24, seed) - score(1, seed) for seed in range(3)]) > 0.2
+    # Some seeds start to learn only after 24 steps.
+    assert np.mean([score(48, seed) - score(1, seed) for seed in range(3)]) > 0.2
 
 
 @pytest.mark.slow

@@ -65,7 +65,8 @@ def finetune_on_backgrounds(
     """Train a copy of a network to select backgrounds, while its masks of objects stay close to its own.
 
     It trains without dropout and weight decay, which would change these masks. In scenes with flow, they
-    may change freely, because the teacher may have been trained with another flow model.
+    may change freely, because the teacher may have been trained with another flow model. The last weights
+    are kept, because the validation scenes have too few backgrounds to show the progress.
     """
     backgrounds = [each for each in train if each.kind in _BACKGROUND_KINDS]
     recipe = replace(_RECIPE, n_steps=n_steps, learning_rate=_FINETUNING_RATE)
@@ -90,7 +91,17 @@ def _train(
     streams = [_draw_losses(network, teacher, examples, rng) for _ in range(_N_STREAMS)]
     weights = _TERM_WEIGHTS | ({"drift": _DRIFT_WEIGHT} if teacher else {})
     score = partial(validate, network, val)
-    train_on_streams(network, optimizers, streams, weights, score, recipe=recipe, rng=rng, out=out)
+    train_on_streams(
+        network,
+        optimizers,
+        streams,
+        weights,
+        score,
+        recipe=recipe,
+        rng=rng,
+        out=out,
+        keeps_last=bool(teacher),
+    )
 
 
 @torch.no_grad()
