@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from benchmarks.benchmark_own_videos import shorten
+from benchmarks.control import Control
 from benchmarks.convert_videos import VOID_LABEL, Video, read_videos
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
@@ -67,7 +68,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     model, fine = (Segmenter.from_checkpoint(args.weights, reduce=reduce) for reduce in (None, 1))
     methods = {"default": (model, 1), "gap": (model, GAP), "gap and reduce 1": (fine, GAP)}
     if args.control:
-        methods["control"] = Segmenter.from_checkpoint(args.control), 1
+        methods["control"] = Control.from_checkpoint(args.control), 1
     videos = shorten(args.dataset, read_videos(args.dataset, args.source))
     rows = [score_video(video, N_FRAMES[args.dataset], methods) for video in videos]
     scores = {name: mean(row[name] for row in rows) for name in methods}

@@ -27,6 +27,7 @@ from benchmarks.benchmark_clicks import click_and_score
 from benchmarks.benchmark_extra_channels import Sample, read_frame
 from benchmarks.benchmark_predecessor import load_predecessor
 from benchmarks.benchmark_propagation import boundary_measure, copy, region_similarity
+from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
 from benchmarks.whole_videos import connect
 from lib import cli
@@ -51,11 +52,12 @@ Score = tuple[str, str, float]  # a method, a measure, and its value in one fram
 
 def load_models(control: Path | None) -> dict[str, Segmenter]:
     """Return the models to compare, by name. Raises `InputError` if the control takes flow."""
-    checkpoints = {"fast": "fast", "control": control, FLOW_MODEL: FLOW_MODEL}
-    models = {name: Segmenter.from_checkpoint(path) for name, path in checkpoints.items() if path}
-    if control and models["control"].model.inputs.is_flow:
-        raise InputError(f"the control must not take flow, but {control} does")
-    return models
+    models = {"fast": Segmenter.from_checkpoint("fast")}
+    if control:
+        models["control"] = Control.from_checkpoint(control)
+        if models["control"].model.inputs.is_flow:
+            raise InputError(f"the control must not take flow, but {control} does")
+    return models | {FLOW_MODEL: Segmenter.from_checkpoint(FLOW_MODEL)}
 
 
 def choose_frames(video: Video) -> list[int]:

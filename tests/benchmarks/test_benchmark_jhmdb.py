@@ -11,6 +11,8 @@ from demo.make_videos import draw_video
 from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
 from lib.evaluation.tables import write_csv
+from lib.plan import Plan
+from scenes import make_clip
 from ssn_superpixels import Segmenter
 
 SHAPE = 80, 120
@@ -98,3 +100,17 @@ def test_the_stored_control_is_an_adapted_model():
     control = benchmark_test_sets.load_models(REPO_ROOT / "benchmarks/control.pth")["control"].model
     assert control.is_adapted
     assert control.n_extra_channels == 0
+
+
+def test_the_control_starts_from_the_grid_of_the_flow_model_at_480p(monkeypatch):
+    def record(plan, *, is_guided):
+        grids.append(fine_grid(plan, is_guided=is_guided))
+        return grids[-1]
+
+    grids, fine_grid, chosen = [], Plan.fine_grid, {}
+    monkeypatch.setattr(Plan, "fine_grid", record)
+    (previous, frame, following), _ = make_clip(3, (480, 854), start=300)
+    for name, model in benchmark_test_sets.load_models(REPO_ROOT / "benchmarks/control.pth").items():
+        model(frame, 50, neighbors=(previous, following) if name == "fast_flow" else None)
+        chosen[name] = grids[-1]
+    assert chosen["control"] == chosen["fast_flow"] != chosen["fast"]
