@@ -1,4 +1,4 @@
-"""Make `flow_model.jpg`, the diagram of `fast_flow` in docs/method.md, with its results on the demo clip.
+"""Make the diagrams of `fast_flow`, with its results on the demo clip, and of its fusion network.
 
 python -m docs.make_flow_diagram
 """
@@ -12,6 +12,7 @@ from matplotlib import colormaps
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
+from matplotlib.transforms import Bbox
 
 from lib.cli.options import REPO_ROOT
 from lib.encoding.motion import describe_flow
@@ -30,6 +31,7 @@ LEGEND = {"frozen, from fast": FROZEN, "trained": TRAINED, "no weights": FIXED}
 # Positions and sizes are in inches.
 FIGURE_SIZE, PANEL_SIZE = (13.4, 11.8), (1.65, 1.1)
 BOTTOM = 0.6  # position of the lower edge of the figure
+DIVISION = 5.65  # height at which the figure is cut into two files
 Point = tuple[float, float]
 
 
@@ -212,4 +214,7 @@ def draw_diagram(model: FusionSSNModel, panels: dict[str, np.ndarray]) -> Figure
 if __name__ == "__main__":
     fast_flow = Segmenter.from_checkpoint("fast_flow")
     diagram = draw_diagram(fast_flow.model, compute_panels(fast_flow))
-    diagram.savefig(Path(__file__).with_name("flow_model.jpg"), pil_kwargs={"quality": 88, "optimize": True})
+    width, height = FIGURE_SIZE
+    for name, bottom, top in (("flow_model.jpg", DIVISION, height), ("fusion_network.jpg", 0, DIVISION)):
+        part, options = Bbox.from_extents(0, bottom, width, top), {"quality": 88, "optimize": True}
+        diagram.savefig(Path(__file__).with_name(name), bbox_inches=part, pil_kwargs=options)

@@ -29,13 +29,12 @@ import inference_base_model
 import propagate_masks
 import segment
 import train_base_model
-from benchmarks.benchmark_extra_channels import Sample, drop_neighbors, read_frame, read_gray
+from benchmarks.benchmark_extra_channels import Sample, read_frame, read_gray
+from benchmarks.control import Control
 from demo import make_cells
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
-from lib.encoding.motion import describe_flow
-from lib.encoding.warping import warping_errors
 from lib.evaluation.methods import SLIC, Setting
 from lib.files.images import read_image, resize_image
 from lib.files.videos import open_video
@@ -66,8 +65,8 @@ OBJECT_COLOR, ERROR_COLOR = (40, 140, 255), (255, 45, 30)
 OUR_COLOR = "#d55e00"  # in plots
 
 N_SPIXELS = 50  # in comparisons; with few superpixels, every leak is visible
-N_FEW_SPIXELS, WARPING_QUANTILE = 10, 0.9  # The figure of the warping errors shows a frame that gains much.
-CAMERA_ERROR, FASTEST_ERROR = 1, 3  # channels of `warping_errors`
+N_FEW_SPIXELS = 10
+FLOW_QUANTILE = 0.9  # The teaser shows a frame that gains much from flow, as its caption says.
 # Each center has a motion (dy, dx), in pixels per frame.
 MOVING_ELLIPSES = {(95, 165): (0, 2), (105, 270): (2, 0), (165, 255): (0, -2), (170, 160): (-2, 0)}
 ELLIPSE_RADII = 48, 72
@@ -152,32 +151,6 @@ def read_davis_frame(davis_root: Path, video: str, name: str) -> Sample:
     return read_frame(video, files, int(name), is_object)
 
 
-def make_warping(davis_root: Path) -> None:
-    """Make `warping.jpg`: a real frame, its flow, two warping errors, and what they change."""
-    sample = read_davis_frame(davis_root, *find_frame("without neighbors", N_FEW_SPIXELS, WARPING_QUANTILE))
-    frame, is_object = sample.image_rgb, sample.gt_labels
-    segmenter = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)
-    small = segmenter.prepare(frame, flow=sample.flow).downsample(segmenter.model.pipeline.downsampling)
-    errors = resize(warping_errors(small, describe_flow(small.flow)), is_object.shape)
-    box = _frame_object(is_object)
-    colors = colormaps["magma"]((errors[box] - errors.min()) / np.ptp(errors), bytes=True)[..., :3]
-    without, guided = (
-        draw_errors(frame[box], segmenter(frame, N_FEW_SPIXELS, flow=each.flow).labels[box], is_object[box])
-        for each in (drop_neighbors(sample), sample)
-    )
-    upper = {
-        "Frame (detail)": frame[box],
-        "Warping error under the camera motion": colors[:, :, CAMERA_ERROR],
-        "Superpixels without warping errors": without,
-    }
-    lower = {
-        "Optical flow": draw_flow(sample.flow.channels)[box],
-        "Warping error under the fastest motion": colors[:, :, FASTEST_ERROR],
-        "Superpixels with warping errors": guided,
-    }
-    _save(_joined([_named_row(upper), _named_row(lower)], axis=0), "warping.jpg")
-
-
 def make_embedding() -> None:
     """Make `embedding.jpg`: overlapping, camouflaged ellipses, their embedding and their superpixels."""
     texture, (height, width) = gray2rgb(gravel()), PANEL_SHAPE
@@ -202,11 +175,11 @@ def make_embedding() -> None:
 
 
 def draw_flow_row(davis_root: Path) -> np.ndarray:
-    """Draw a typical frame of DAVIS 2016, and the errors of the control and of the flow model."""
-    sample = read_davis_frame(davis_root, *find_frame("control", N_SPIXELS, quantile=0.5))
+    """Draw a chosen frame of DAVIS 2016, and the errors of the control and of the flow model."""
+    sample = read_davis_frame(davis_root, *find_frame("control", N_FEW_SPIXELS, FLOW_QUANTILE))
     frame, flow, is_object = sample.image_rgb, sample.flow, sample.gt_labels
-    control = Segmenter.from_checkpoint(CONTROL_WEIGHTS)(frame, N_SPIXELS)
-    guided = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)(frame, N_SPIXELS, flow=flow)
+    control = Control.from_checkpoint(CONTROL_WEIGHTS)(frame, N_FEW_SPIXELS)
+    guided = Segmenter.from_checkpoint(DEFAULT_COMPOSITE_WEIGHTS)(frame, N_FEW_SPIXELS, flow=flow)
     box = _frame_object(is_object)
     panels = {
         "DAVIS frame and optical flow (detail)": _with_inset(frame[box], draw_flow(flow.channels)[box]),
@@ -465,7 +438,6 @@ if __name__ == "__main__":
         parser.add_argument(option, type=existing_dir, required=True, help=f"folder with DAVIS/ of {year}")
     args = parser.parse_args()
     make_comparisons(args.davis_root)
-    make_warping(args.davis_root)
     make_animation(args.davis2017_root)
     make_embedding()
     make_rims()
