@@ -122,7 +122,7 @@ def test_own_videos_get_a_few_crowds_that_contradict_no_annotation():
 
 
 @pytest.mark.parametrize(("widths", "has_objects"), [((98, 15, 15), True), ((42, 43, 43), False)])
-def test_classes_without_a_background_train_all_channels_by_affinity(widths, has_objects):
+def test_classes_without_a_background_train_all_channels_by_affinity(widths, has_objects, caplog):
     model, scales, *_ = lib.load_model("fast_flow")
     task = lib.FusionTask(model, scales, Recipe(), torch.autocast("cpu", enabled=False), still_images=())
     classes = np.tile(np.repeat(np.int32([3, 1, 2]), widths), (96, 1))
@@ -131,6 +131,7 @@ def test_classes_without_a_background_train_all_channels_by_affinity(widths, has
     losses["affinity"].backward()
     assert (losses["motion"] > 0) == has_objects
     assert model.fusion.output_conv.weight.grad[2:4].any() != has_objects
+    assert ("assumed to show static classes" in caplog.text) != has_objects
 
 
 def test_own_videos_with_stored_flow_need_no_opencv(monkeypatch, caplog):
