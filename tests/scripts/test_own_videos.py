@@ -167,8 +167,9 @@ def test_own_videos_train_with_the_recipe_of_adapt_on_upright_crops():
     write_videos()
     adapted = train_base_model.main(["--data_root=videos", "--recipe=adapt", "--out_dir=adapted"]).recipe
     recipe = training.main(ON_VIDEOS).recipe
-    for name in ("crop_size", "batch_size", "learning_rate", "warmup_share", "n_steps"):
+    for name in ("crop_size", "batch_size", "learning_rate", "warmup_share"):
         assert getattr(recipe, name) == getattr(adapted, name)
+    assert (adapted.n_steps, recipe.n_steps) == (600, 900)
     assert (recipe.vertical_flips, recipe.quarter_turns) == (False, False)
 
 
