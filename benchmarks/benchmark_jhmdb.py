@@ -5,10 +5,10 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 - Three evenly spaced frames of each clip count, which lie at least four frames away from its ends.
 - The measure is the object IoU at 10 and at 50 superpixels. The masks are fitted body models, which miss hair
   and loose clothes, so higher counts would measure their errors.
-- The methods are SLIC, `fast`, the control, `fast_flow`, and `fast_flow` with a frame gap of 4. All have
-  their default settings. SLIC cannot produce an exact number, so the closest of three tries counts.
-- The control is the one of two runs of train_control.py with the higher mean of both scores on the
-  development titles.
+- The methods are SLIC, `fast`, the control, `fast_flow`, and `fast_flow` with a frame gap of 4. The models
+  have their default settings, and SLIC has those of tuned_slic.py. It cannot produce an exact number, so the
+  closest of three tries counts.
+- Among several controls, the one with the highest mean of both scores on the development titles counts.
 
 Scores are averaged over the frames of a title, and then over the titles. Standard errors treat each title as
 one sample, because its clips show the same people. Those of the differences to `fast_flow` are paired.
@@ -19,6 +19,7 @@ one sample, because its clips show the same people. Those of the differences to 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 
 from tqdm import tqdm
@@ -38,7 +39,7 @@ from benchmarks.benchmark_test_sets import (
 from benchmarks.convert_videos import JHMDB_SPLITS, Video, list_jhmdb, unpack_jhmdb
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
-from lib.evaluation.tables import Row, write_csv
+from lib.evaluation.tables import Row, group, write_csv
 from lib.metrics import score_label_maps
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.sources import flows_of_images
@@ -50,7 +51,7 @@ WITH_GAP = f"{FLOW_MODEL} with a gap of {GAP}"
 
 
 def score_frame(video: Video, idx: int, models: Mapping[str, Segmenter]) -> Iterator[Score]:
-    """Yield the object IoU of each method at each number of superpixels, and the speed of the motion."""
+    """Yield the object IoU of each method, SLIC's number of superpixels, and the speed of the motion."""
     sample = read_frame(video.name, video.frames, idx, video.read_labels(idx).astype(int))
     settings = choose_flow_settings(models[FLOW_MODEL].model, frame_gap=GAP)
     distant_flow = flows_of_images([video.frames[idx]], settings)[0].read(sample.gt_labels.shape)
@@ -58,10 +59,12 @@ def score_frame(video: Video, idx: int, models: Mapping[str, Segmenter]) -> Iter
         label_maps = {"SLIC": match_count(sample, count)}
         label_maps |= {name: segment(model, sample, count).labels for name, model in models.items()}
         label_maps[WITH_GAP] = models[FLOW_MODEL](sample.image_rgb, count, flow=distant_flow).labels
-        metrics = ["mean_iou_foreground"]
+        metrics = ["mean_iou_foreground", "n_spixels"]
         results = score_label_maps(list(label_maps.values()), sample.image_rgb, [sample.gt_labels], metrics)
         for name, scores in zip(label_maps, results, strict=True):
             yield name, f"object IoU at {count}", scores.pairs[0]["mean_iou_foreground"]
+            if name == "SLIC":
+                yield name, f"superpixels at {count}", scores.spixels["n_spixels"]
     yield score_speed(sample)
 
 
@@ -72,6 +75,18 @@ def score_title(files: Sequence[Path], models: Mapping[str, Segmenter]) -> Itera
             video = unpack_jhmdb(file, Path(folder))
             for idx in choose_frames(video, N_FRAMES):
                 yield from score_frame(video, idx, models)
+
+
+def print_gains(rows: Sequence[Row]) -> None:
+    """Print the median gain of the flow model over the control, and the number of titles that gain."""
+    groups = group(rows, ["measure", "method"])
+    for count in SPIXEL_COUNTS:
+        ours, control = (groups[f"object IoU at {count}", method] for method in (FLOW_MODEL, "control"))
+        gains = [row["score"] - other["score"] for row, other in zip(ours, control, strict=True)]
+        n_gaining = sum(gain > 0 for gain in gains)
+        print(
+            f"{count} superpixels: median gain {median(gains):+.3f}; {n_gaining} of {len(gains)} titles gain"
+        )
 
 
 def main(argv: Sequence[str] | None = None) -> list[Row]:
@@ -90,6 +105,8 @@ def main(argv: Sequence[str] | None = None) -> list[Row]:
     for title, files in tqdm(list_jhmdb(args.split, args.source).items(), unit="title", disable=None):
         rows += average_frames(title, score_title(files, models))
     print_table(rows)
+    if args.control:
+        print_gains(rows)
     if args.scores:
         write_csv(args.scores, rows)
     return rows

@@ -4,6 +4,7 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 
 - Superpixels are evaluated by object IoU, on at most 20 evenly spaced annotated frames of each video.
   SLIC and the predecessor cannot produce an exact number, so the closest of three tries counts.
+  SLIC has the settings of tuned_slic.py.
 - Clicks select each visible object of the same frames, at 200 superpixels, as in benchmark_clicks.py.
 - The first mask is propagated, and J and F cover all other annotated frames, including the last one.
   An object that is rightly absent scores 1.
@@ -29,6 +30,7 @@ from benchmarks.benchmark_predecessor import load_predecessor
 from benchmarks.benchmark_propagation import boundary_measure, copy, region_similarity
 from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
+from benchmarks.tuned_slic import best_slic
 from benchmarks.whole_videos import connect
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
@@ -74,7 +76,7 @@ def segment(model: Segmenter, sample: Sample, n_spixels: int) -> Superpixels:
 
 def match_count(sample: Sample, n_spixels: int, predecessor: Segmenter | None = None) -> np.ndarray:
     """Return the labels of SLIC or of the predecessor, with the request adjusted to give `n_spixels`."""
-    method = SLIC
+    method = best_slic(n_spixels)
     if predecessor is not None:
         method = replace(SLIC, label=lambda _, n_requested: segment(predecessor, sample, n_requested).labels)
     (labels,) = method.segment(SegmentedImage(sample.frame, sample.image_rgb, []), [Setting(n_spixels)])

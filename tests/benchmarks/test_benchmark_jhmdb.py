@@ -1,15 +1,21 @@
 """J-HMDB is read in its official layout, and evaluated by the documented protocol."""
 
+import math
+from unittest.mock import Mock
+
 import av
 import numpy as np
 import pytest
 from PIL import Image
 from scipy.io import savemat
 
-from benchmarks import benchmark_jhmdb, benchmark_test_sets, convert_videos, plot_speed
+from benchmarks import benchmark_jhmdb, benchmark_slic, benchmark_test_sets, convert_videos, plot_speed
+from benchmarks.benchmark_extra_channels import Sample
+from benchmarks.tuned_slic import BEST_SETTINGS, SLICSettings
 from demo.make_videos import draw_video
 from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
+from lib.evaluation.methods import SLIC
 from lib.evaluation.tables import write_csv
 from lib.plan import Plan
 from scenes import make_clip
@@ -73,8 +79,44 @@ def test_only_the_flow_model_gets_flow_and_a_title_has_one_score(source, monkeyp
     fast, control, (_, near), (_, far) = calls[:4]
     assert fast == control == (False, None)
     assert far > 2 * near
-    methods = "SLIC", "fast", "control", "fast_flow", benchmark_jhmdb.WITH_GAP, "DIS"
+    methods = "SLIC", "SLIC", "fast", "control", "fast_flow", benchmark_jhmdb.WITH_GAP, "DIS"
     assert [(row["video"], row["method"]) for row in rows] == [("Eden", method) for method in methods]
+    assert (rows[1]["measure"], rows[1]["score"]) == ("superpixels at 10", pytest.approx(10, abs=3))
+
+
+def test_the_median_gain_ignores_an_outlier_and_a_tie_is_no_gain(capsys):
+    rows = [
+        {"video": title, "method": method, "measure": f"object IoU at {count}", "score": score}
+        for title, gain in enumerate([-0.1, 0, 0.02, 0.03, 0.5])
+        for count in benchmark_jhmdb.SPIXEL_COUNTS
+        for method, score in (("control", 0.4), ("fast_flow", 0.4 + gain))
+    ]
+    benchmark_jhmdb.print_gains(rows)
+    assert "10 superpixels: median gain +0.020; 3 of 5 titles gain" in capsys.readouterr().out
+
+
+def test_slic_is_tuned_on_the_development_titles_alone(source):
+    assert [frame.name for frame in benchmark_slic.read_frames(source)] == ["dune_2"]
+
+
+def test_the_search_reaches_distant_settings_of_slic():
+    best = SLICSettings(compactness=5, sigma=8, min_size_factor=0.01)
+    assert benchmark_slic.search(lambda settings: -math.dist(settings, best)) == best
+
+
+def test_slic_cannot_win_with_more_superpixels(source, monkeypatch):
+    frames = list(benchmark_slic.read_frames(source))
+    rows = np.indices(SHAPE)[0]
+    monkeypatch.setattr(SLIC, "label", lambda *_, **__: rows)
+    assert benchmark_slic.score_settings(frames, len(rows), benchmark_slic.START) >= 0
+    assert benchmark_slic.score_settings(frames, 50, benchmark_slic.START) == -math.inf
+
+
+@pytest.mark.parametrize("n_spixels", [10, 50, 200])
+def test_slic_gets_the_settings_for_its_number_of_superpixels(scene, n_spixels, monkeypatch):
+    monkeypatch.setattr(SLIC, "label", label := Mock(wraps=SLIC.label))
+    benchmark_test_sets.match_count(Sample("fish", scene[0][0], scene[1][0]), n_spixels)
+    assert label.call_args.kwargs == ({} if n_spixels == 200 else BEST_SETTINGS[n_spixels]._asdict())
 
 
 def test_a_flow_model_is_rejected_as_the_control(source, capsys):
