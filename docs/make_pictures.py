@@ -74,7 +74,7 @@ DETAIL_SIZE = 1.3  # relative to the bounding box of the object
 TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
 # One of the two middle videos among the eight of DAVIS 2017 val with several objects, by the J&F of
 # `fast_flow` in benchmarks/results/propagation.csv.
-MEDIAN_VIDEO, N_SUPERVOXELS = "scooter-black", 20
+MEDIAN_VIDEO, N_SUPERVOXELS = "soapbox", 20
 HANDLEBAR = slice(65, 245), slice(315, 615)  # rows and columns of the motorcycle image
 MIN_MOTORCYCLE_DISPARITY = 40  # pixels; separates the motorcycle from the shelves within HANDLEBAR
 COMPACTNESS_OPTIONS = {"pos_scale": (2, 30), "pos_scale_dist": (0.25, 4), "merge_pos_scale": (0, 4)}
