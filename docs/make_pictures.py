@@ -31,11 +31,12 @@ import segment
 import train_base_model
 from benchmarks.benchmark_extra_channels import Sample, read_frame, read_gray
 from benchmarks.control import Control
+from benchmarks.tuned_slic import best_slic
 from demo import make_cells
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
-from lib.evaluation.methods import SLIC, Setting
+from lib.evaluation.methods import Setting
 from lib.files.images import read_image, resize_image
 from lib.files.videos import open_video
 from lib.metrics import score_label_maps
@@ -375,8 +376,8 @@ def make_compactness() -> None:
 
 
 def _slic(image_rgb: np.ndarray, n_spixels: int) -> np.ndarray:
-    """Return the labels of SLIC, with the settings of the evaluation."""
-    return SLIC.segment(SegmentedImage("image", image_rgb, []), [Setting(n_spixels)])[0]
+    """Return the labels of SLIC, with its best settings."""
+    return best_slic(n_spixels).segment(SegmentedImage("image", image_rgb, []), [Setting(n_spixels)])[0]
 
 
 def _frame_object(mask: np.ndarray) -> tuple[slice, ...]:
