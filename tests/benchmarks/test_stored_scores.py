@@ -74,3 +74,26 @@ def test_the_rows_of_the_readme():
         cells = [format_cell(*column, method) for column in HEADLINE]
         cells = cells if method == GAIN else [cell.split()[0] for cell in cells]
         assert f"{title} | {' | '.join(cells)} |\n" in page, (method, cells)
+
+
+def test_the_median_gain_and_the_titles_that_gain():
+    page, scores = (REPO_ROOT / "docs/results.md").read_text("utf-8"), read_scores("jhmdb")
+    coarse, fine = (
+        np.array(
+            [
+                score - scores[measure, "control"][title]
+                for title, score in scores[measure, "fast_flow"].items()
+            ]
+        )
+        for _, measure in JHMDB
+    )
+    assert f"| median gain | {np.median(coarse):+.3f} | {np.median(fine):+.3f} |" in page
+    assert f"| titles that gain | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
+
+
+@pytest.mark.parametrize("dataset", ["jhmdb", *BOTH])
+def test_the_measured_counts_of_slic(dataset):
+    coarse, fine = (
+        np.mean([*read_scores(dataset)[f"superpixels at {n}", "SLIC"].values()]) for n in (10, 50)
+    )
+    assert f"| {coarse:.1f} | {fine:.1f} |" in (REPO_ROOT / "benchmarks/README.md").read_text("utf-8")
