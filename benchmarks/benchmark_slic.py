@@ -16,20 +16,20 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.benchmark_jhmdb import SPIXEL_COUNTS
 from benchmarks.convert_videos import list_jhmdb, unpack_jhmdb
+from benchmarks.scoring import mean_scores
 from benchmarks.tuned_slic import SLICSettings, build_slic
 from lib import cli
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
 from lib.evaluation.methods import Setting
-from lib.evaluation.tables import mean
 from lib.files.images import read_image
-from lib.metrics import score_label_maps
 
 CANDIDATES: dict[str, Sequence[float]] = {
     "compactness": (1, 2.5, 5, 10, 20, 40, 80),
     "sigma": (0, 0.5, 1, 2, 4, 8),
     "min_size_factor": (0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
 }
+# These settings were the best of a few that were tried on DAVIS. A good start shortens the search.
 START = SLICSettings(compactness=20, sigma=1, min_size_factor=0.1)
 MAX_EXCESS = 1.05  # ratio of the mean measured number of superpixels to the requested one
 
@@ -45,15 +45,10 @@ def read_frames(source: Path) -> Iterator[SegmentedImage]:
 
 def score_settings(frames: Sequence[SegmentedImage], n_spixels: int, settings: SLICSettings) -> float:
     """Print and return the mean object IoU. It is minus infinity if there are too many superpixels."""
-    method, ious, counts = build_slic(settings), [], []
-    for frame in frames:
-        label_maps = method.segment(frame, [Setting(n_spixels)])
-        metrics = ["mean_iou_foreground", "n_spixels"]
-        (scores,) = score_label_maps(label_maps, frame.image_rgb, frame.annotations, metrics)
-        ious.append(scores.pairs[0]["mean_iou_foreground"])
-        counts.append(scores.spixels["n_spixels"])
-    print(f"{settings}: object IoU {mean(ious):.3f} with {mean(counts):.1f} superpixels", flush=True)
-    return mean(ious) if mean(counts) <= MAX_EXCESS * n_spixels else -math.inf
+    (row,) = mean_scores([(build_slic(settings), Setting(n_spixels))], frames, ["mean_iou_foreground"])
+    iou, n_measured = row["mean_iou_foreground"], row["n_spixels"]
+    print(f"{settings}: object IoU {iou:.3f} with {n_measured:.1f} superpixels", flush=True)
+    return iou if n_measured <= MAX_EXCESS * n_spixels else -math.inf
 
 
 def list_adjacent(settings: SLICSettings) -> Iterator[SLICSettings]:

@@ -1,23 +1,24 @@
 """J-HMDB is read in its official layout, and evaluated by the documented protocol."""
 
 import math
-from unittest.mock import Mock
 
 import av
 import numpy as np
 import pytest
 from PIL import Image
 from scipy.io import savemat
+from skimage.segmentation import slic
 
 from benchmarks import benchmark_jhmdb, benchmark_slic, benchmark_test_sets, convert_videos, plot_speed
 from benchmarks.benchmark_extra_channels import Sample
-from benchmarks.tuned_slic import BEST_SETTINGS, SLICSettings
+from benchmarks.tuned_slic import SLICSettings
 from demo.make_videos import draw_video
 from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
-from lib.evaluation.methods import SLIC
+from lib.evaluation.methods import N_TRIES, SLIC
 from lib.evaluation.tables import write_csv
 from lib.plan import Plan
+from lib.postprocessing.connectivity import enforce_connectivity
 from scenes import make_clip
 from ssn_superpixels import Segmenter
 
@@ -75,13 +76,15 @@ def test_only_the_flow_model_gets_flow_and_a_title_has_one_score(source, monkeyp
 
     monkeypatch.setattr(Segmenter, "__call__", record)
     monkeypatch.setattr(benchmark_jhmdb, "SPIXEL_COUNTS", [10])
+    four_stripes = 4 * np.indices(SHAPE)[0] // SHAPE[0]
+    monkeypatch.setattr(SLIC, "label", lambda *_, **__: four_stripes)
     rows = benchmark_jhmdb.main(["jhmdb", str(source), "--control=fast"])
     fast, control, (_, near), (_, far) = calls[:4]
     assert fast == control == (False, None)
     assert far > 2 * near
     methods = "SLIC", "SLIC", "fast", "control", "fast_flow", benchmark_jhmdb.WITH_GAP, "DIS"
     assert [(row["video"], row["method"]) for row in rows] == [("Eden", method) for method in methods]
-    assert (rows[1]["measure"], rows[1]["score"]) == ("superpixels at 10", pytest.approx(10, abs=3))
+    assert (rows[1]["measure"], rows[1]["score"]) == ("superpixels at 10", 4)
 
 
 def test_the_median_gain_ignores_an_outlier_and_a_tie_is_no_gain(capsys):
@@ -112,11 +115,20 @@ def test_slic_cannot_win_with_more_superpixels(source, monkeypatch):
     assert benchmark_slic.score_settings(frames, 50, benchmark_slic.START) == -math.inf
 
 
-@pytest.mark.parametrize("n_spixels", [10, 50, 200])
-def test_slic_gets_the_settings_for_its_number_of_superpixels(scene, n_spixels, monkeypatch):
-    monkeypatch.setattr(SLIC, "label", label := Mock(wraps=SLIC.label))
-    benchmark_test_sets.match_count(Sample("fish", scene[0][0], scene[1][0]), n_spixels)
-    assert label.call_args.kwargs == ({} if n_spixels == 200 else BEST_SETTINGS[n_spixels]._asdict())
+@pytest.mark.parametrize(
+    ("n_spixels", "options"),
+    [
+        (10, {"compactness": 10, "sigma": 2, "min_size_factor": 0.1}),
+        (50, {"compactness": 20, "sigma": 1, "min_size_factor": 0.1}),
+        (200, {"compactness": 20}),
+    ],
+)
+def test_slic_gives_the_labels_of_its_documented_settings(scene, n_spixels, options, monkeypatch):
+    monkeypatch.setitem(SLIC.description, N_TRIES, 1)
+    frames, masks = scene
+    labels = benchmark_test_sets.match_count(Sample("fish", frames[0], masks[0]), n_spixels)
+    expected = slic(frames[0], n_spixels, start_label=0, **options)
+    np.testing.assert_array_equal(labels, enforce_connectivity(expected, n_spixels))
 
 
 def test_a_flow_model_is_rejected_as_the_control(source, capsys):

@@ -44,13 +44,18 @@ def read_scores(dataset):
     return scores
 
 
-def format_cell(dataset, measure, method):
+def read_gains(dataset, measure):
+    """Return the gain of `fast_flow` over the control in each video."""
     scores = read_scores(dataset)
-    if method != GAIN:
-        values = list(scores[measure, method].values())
-        return f"{np.mean(values):.3f} ± {sem(values):.3f}"
     control = scores[measure, "control"]
-    gains = [score - control[video] for video, score in scores[measure, "fast_flow"].items()]
+    return np.array([score - control[video] for video, score in scores[measure, "fast_flow"].items()])
+
+
+def format_cell(dataset, measure, method):
+    if method != GAIN:
+        values = list(read_scores(dataset)[measure, method].values())
+        return f"{np.mean(values):.3f} ± {sem(values):.3f}"
+    gains = read_gains(dataset, measure)
     return f"{np.mean(gains):+z.3f} ± {sem(gains):.3f}".replace("+0.000", "0.000")
 
 
@@ -77,16 +82,8 @@ def test_the_rows_of_the_readme():
 
 
 def test_the_median_gain_and_the_titles_that_gain():
-    page, scores = (REPO_ROOT / "docs/results.md").read_text("utf-8"), read_scores("jhmdb")
-    coarse, fine = (
-        np.array(
-            [
-                score - scores[measure, "control"][title]
-                for title, score in scores[measure, "fast_flow"].items()
-            ]
-        )
-        for _, measure in JHMDB
-    )
+    page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    coarse, fine = (read_gains(*column) for column in JHMDB)
     assert f"| median gain | {np.median(coarse):+.3f} | {np.median(fine):+.3f} |" in page
     assert f"| titles that gain | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
 
