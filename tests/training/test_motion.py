@@ -16,6 +16,7 @@ from lib.training.fusion_crops import FusionCrops
 from lib.training.motion_targets import motion_target
 from lib.training.optimizers import Muon
 from lib.training.run_folder import read_log
+from lib.training.scene_sampler import SceneSampler
 from lib.training.scenes import synthetic_motion
 from scenes import make_scene, make_scenes
 
@@ -90,9 +91,9 @@ def test_crowds_and_waves_leave_the_scenes_without_objects_their_fraction(learns
     for name in ("paste_objects", "move_objects", "move_camouflaged"):
         monkeypatch.setattr(synthetic_motion, name, find_style)
     monkeypatch.setattr(synthetic_motion, "move_background", lambda *_: "empty")
-    monkeypatch.setattr(FusionCrops, "_draw_slower", lambda *_, **__: None)
+    monkeypatch.setattr(SceneSampler, "_draw_slower", lambda *_, **__: None)
     crops = build_crops(make_scene("flow", (32, 48)), None, learns_motion=learns_motion)
-    drawn = [crops._draw_synthetic(idx, np.random.default_rng(idx)) for idx in range(1000)]
+    drawn = [crops.scenes.draw_synthetic(idx, np.random.default_rng(idx)) for idx in range(1000)]
     styles = [each for each in drawn if each not in (None, "empty")]
     assert drawn.count("empty") == pytest.approx(120, abs=15)
     assert sum(each.is_independent for each in styles) == pytest.approx(150 * learns_motion, rel=0.2)
@@ -113,7 +114,7 @@ def test_waves_deform_the_background_of_an_object(has_waves, monkeypatch):
 def test_own_videos_get_a_few_crowds_that_contradict_no_annotation():
     scene = make_scene("flow")
     crops = build_crops(scene, keeps_appearance=True)
-    drawn = (crops._draw_rehearsal(np.random.default_rng(idx)) for idx in range(60))
+    drawn = (crops.scenes.draw_rehearsal(np.random.default_rng(idx)) for idx in range(60))
     crowds = np.array([each.annotations[0] for each in drawn if each is not None])
     assert 4 <= len(crowds) <= 14
     assert crowds.max(axis=(1, 2)).min() >= 3
@@ -138,7 +139,7 @@ def test_own_videos_with_stored_flow_need_no_opencv(monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, "cv2", None)
     monkeypatch.delitem(sys.modules, synthetic_motion.__name__)
     monkeypatch.delattr(sys.modules[synthetic_motion.__package__], "synthetic_motion")
-    monkeypatch.setattr("lib.training.fusion_crops._REHEARSED", 1)
+    monkeypatch.setattr("lib.training.scene_sampler._REHEARSED", 1)
     assert build_crops(make_scene("flow"), keeps_appearance=True)[0]["motion"].any()
     assert "without OpenCV" in caplog.text
 
