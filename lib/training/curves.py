@@ -17,6 +17,7 @@ _N_POINTS = 50  # A longer training curve has this many points, each the median 
 _N_COLUMNS = 3
 
 Log = Sequence[Mapping[str, Any]]
+Curves = dict[str, np.ndarray]  # the steps and the values (N, 2), by name
 
 
 class Verdict(NamedTuple):
@@ -34,30 +35,17 @@ def draw_training(log: Log, path: Path, metric: str, verdict: Verdict | None = N
 
 def plot_training(log: Log, metric: str, verdict: Verdict | None = None) -> Figure:
     """Plot the score that selects the checkpoint, the losses, further scores and the learning rate."""
-    steps = [line for line in log if "score" not in line]
     # Without validation images, the score is only the step.
-    validations = [line for line in log if line.keys() > {"step", "score"}]
-    score_title, loss_title = f"{METRICS[metric].title}\n(selects the checkpoint)", "Training loss"
-    scores, losses = _read_curves(validations), _read_curves(steps, _N_POINTS)
-    panels = {
-        score_title: {"validation": scores["score"]} if "score" in scores else {},
-        loss_title: {
-            "total" if key == "loss" else key: losses[key] for key in losses if key not in _NOT_LOSSES
-        },
-    }
-    for name in _SHOWN_METRICS:
-        by_set = {
-            key.removesuffix(f"_{name}").replace("_", " "): scores[key]
-            for key in scores
-            if key.endswith(name)
-        }
-        if name != metric or len(by_set) > 1:
-            panels[METRICS[name].title] = by_set
-    panels["Learning rate"] = {"schedule": losses["lr"]} if "lr" in losses else {}
-    panels = {title: curves for title, curves in panels.items() if curves}
+    scores = _read_curves([line for line in log if line.keys() > {"step", "score"}])
+    training = _read_curves([line for line in log if "score" not in line], _N_POINTS)
+    score_title = f"{METRICS[metric].title}\n(selects the checkpoint)"
+    panels = {score_title: {"validation": scores["score"]}} if "score" in scores else {}
+    panels |= _further_panels(training, scores, metric)
 
-    n_rows, n_columns = 1 + (len(panels) > _N_COLUMNS), min(len(panels), _N_COLUMNS) or 1
-    figure, axes = Figure(figsize=(4.4 * n_columns, 3.6 * n_rows), layout="constrained"), None
+    n_rows = 1 if len(panels) <= _N_COLUMNS else 2
+    n_columns = min(len(panels), _N_COLUMNS) or 1
+    figure = Figure(figsize=(4.4 * n_columns, 3.6 * n_rows), layout="constrained")
+    axes = None
     for position, (title, curves) in enumerate(panels.items(), start=1):
         axes = figure.add_subplot(n_rows, n_columns, position, title=title, xlabel="Step", sharex=axes)
         for label, points in curves.items():
@@ -71,8 +59,22 @@ def plot_training(log: Log, metric: str, verdict: Verdict | None = None) -> Figu
     return figure
 
 
-def _read_curves(log: Log, max_points: int | None = None) -> dict[str, np.ndarray]:
-    """Return the steps and the values (N, 2) of each key that has any value."""
+def _further_panels(training: Curves, scores: Curves, metric: str) -> dict[str, Curves]:
+    """Return the panels that follow the selecting score, by their titles. Empty ones are omitted."""
+    losses = [key for key in training if key not in _NOT_LOSSES]
+    panels = {"Training loss": {"total" if key == "loss" else key: training[key] for key in losses}}
+    for name in _SHOWN_METRICS:
+        keys = [key for key in scores if key.endswith(name)]
+        by_set = {key.removesuffix(f"_{name}").replace("_", " "): scores[key] for key in keys}
+        if name != metric or len(by_set) > 1:  # Otherwise, this panel would repeat the first.
+            panels[METRICS[name].title] = by_set
+    if "lr" in training:
+        panels["Learning rate"] = {"schedule": training["lr"]}
+    return {title: curves for title, curves in panels.items() if curves}
+
+
+def _read_curves(log: Log, max_points: int | None = None) -> Curves:
+    """Return the curve of each key that has any value."""
     curves = {}
     for key in dict.fromkeys(key for line in log for key in line):
         if points := [(line["step"], line[key]) for line in log if line.get(key) is not None]:
