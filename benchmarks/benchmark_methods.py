@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
+from benchmarks.tuned_slic import BSDS_SETTINGS, build_slic
 from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
@@ -83,7 +84,7 @@ def build_parser() -> cli.Parser:
     parser.add_argument(
         "--methods",
         nargs="+",
-        choices=[*DEFAULT_METHODS, "small"],
+        choices=[*DEFAULT_METHODS, "small", "tuned-slic"],
         default=list(DEFAULT_METHODS),
         help="compare these methods",
     )
@@ -149,6 +150,8 @@ def load_method(name: str) -> FunctionMethod:
     """Return a method, named as in the table. Raise `InputError` if it is not installed."""
     if name == "slic":
         return replace(SLIC, name="SLIC")
+    if name == "tuned-slic":
+        return replace(build_slic(BSDS_SETTINGS), name="tuned SLIC")
     if name == "seeds":
         check_ximgproc()
         return replace(SEEDS, name="SEEDS")

@@ -20,6 +20,8 @@ BEST_SETTINGS = {
     10: SLICSettings(compactness=10, sigma=2, min_size_factor=0.1),
     50: SLICSettings(compactness=20, sigma=1, min_size_factor=0.1),
 }
+# The same search chose these by their ASA at 200 superpixels, on every fourth image of BSDS500 val.
+BSDS_SETTINGS = SLICSettings(compactness=10, sigma=2, min_size_factor=0.1)
 
 
 def build_slic(settings: SLICSettings) -> FunctionMethod:
@@ -29,5 +31,5 @@ def build_slic(settings: SLICSettings) -> FunctionMethod:
 
 
 def best_slic(n_spixels: int) -> FunctionMethod:
-    """Return SLIC as it was tuned for this number of superpixels, or else as it was tuned on BSDS500."""
+    """Return SLIC as it was tuned on videos for this number of superpixels, or else as in `--compare`."""
     return build_slic(BEST_SETTINGS[n_spixels]) if n_spixels in BEST_SETTINGS else SLIC

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from skimage.data import coffee
+from skimage.segmentation import slic
 
 from benchmarks import benchmark_counts, benchmark_methods
 from docs.make_pictures import plot_accuracy_time
@@ -52,6 +53,12 @@ def test_each_size_and_count_gets_the_ratio_to_slic(bsds_root, capsys, monkeypat
     benchmark_counts.main([f"--bsds_root={bsds_root}", "--nspix", "10", "20", "--sides", "30", "120"])
     expected = {"30": {"10": "3.0", "20": "1.5"}, "120": {"10": "12.0", "20": "6.0"}}
     assert read_rows(capsys.readouterr().out) == expected
+
+
+def test_the_tuned_slic_gives_the_labels_of_its_documented_settings():
+    image_rgb = coffee()[::4, ::4]
+    expected = slic(image_rgb, 200, compactness=10, sigma=2, min_size_factor=0.1, start_label=0)
+    np.testing.assert_array_equal(benchmark_methods.load_method("tuned-slic").label(image_rgb, 200), expected)
 
 
 def test_ratios_are_taken_in_pairs():
