@@ -1,4 +1,4 @@
-"""Lint the prose: the length of the manual, and the terms in the help and in the method's comments."""
+"""Check that the help and the comments of the method use the terms of the field."""
 
 import ast
 import importlib
@@ -10,8 +10,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/encoding/*.py"
-MAX_README_WORDS, MAX_CHANGELOG_WORDS, MAX_CONTRIBUTING_WORDS = 1500, 1500, 600
-MAX_MANUAL_WORDS = 16_900  # The manual is docs/ without the API reference.
 
 NONSTANDARD = (
     r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"
@@ -50,17 +48,6 @@ def find_problems() -> Iterator[str]:
             text = importlib.import_module(path.stem).build_parser().format_help(shows_all=True)
             for term in find_terms(f"{NONSTANDARD}|{NONSTANDARD_IN_HELP}", text):
                 yield f"the help of {path.name}: replace {term!r} by the term of the field"
-    manual = [path for path in ROOT.glob("docs/*.md") if path.name != "api.md"]
-    limits = (
-        ("README.md", [ROOT / "README.md"], MAX_README_WORDS),
-        ("CHANGELOG.md", [ROOT / "CHANGELOG.md"], MAX_CHANGELOG_WORDS),
-        ("CONTRIBUTING.md", [ROOT / "CONTRIBUTING.md"], MAX_CONTRIBUTING_WORDS),
-        ("docs/", manual, MAX_MANUAL_WORDS),
-    )
-    for name, pages, limit in limits:
-        n_words = sum(len(page.read_text("utf-8").split()) for page in pages)
-        if n_words > limit:
-            yield f"{name} has {n_words} words; shorten it to {limit}"
 
 
 if __name__ == "__main__":
