@@ -1,23 +1,51 @@
-"""The last line of a training run: the model to use, and a command that runs it."""
+"""The commands that a training run suggests: a recipe before it starts, and the model to use at its end."""
 
 from __future__ import annotations
 
 import argparse
 import glob
 import logging
+import math
 import os
 import shlex
+import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lib
 from lib.cli.entry_point import REPO_ROOT, runs_as_package
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.notices import RESULT
 
+if TYPE_CHECKING:
+    import torch
+
+    from lib.cli.resolved_options import TrainingOptions
+
 logger = logging.getLogger(__name__)
+
+
+def warn_without_recipe(
+    args: TrainingOptions, argv: Sequence[str] | None, script: str, device: torch.device
+) -> None:
+    """Repeat the command with a recipe, if a new run has the default length or trains on a user's images."""
+    if args.recipe or args.checkpoint:
+        return
+    if args.data_root:
+        recipe, purpose = "adapt", "adapts the pretrained model to your images in a few minutes"
+    elif "train_iter" in args.given:
+        return
+    else:
+        recipe, purpose = "cpu" if device.type == "cpu" else "gpu", "needs about an hour on a CPU, not weeks"
+    # This run is about to occupy its folder, so the command names another one.
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--out_dir")
+    _, options = parser.parse_known_args(sys.argv[1:] if argv is None else argv)
+    command = _format_command(script, [*options, "--recipe", recipe, "--out_dir", f"{args.out_dir}_{recipe}"])
+    n_steps = f"{args.train_iter:,}"
+    logger.warning("without a recipe, this run takes %s steps; a recipe %s: %s", n_steps, purpose, command)
 
 
 def log_advice(args: argparse.Namespace, training: lib.Training) -> None:
@@ -39,12 +67,15 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
     weights, with_extra = args.out_dir / "best_model.pth", training.model.inputs.n_channels > 0
     if not training.gains:
         command = inference_command(args, training, weights, with_extra=with_extra)
+        if math.isfinite(training.best_score):  # The pretrained model is missing, so the run has no baseline.
+            return f"next: {command}"
         return f"the gain of {weights} is unknown, because the run has no validation score: {command}"
 
     # A composite has to beat the strongest of its baselines, none of which needs training.
     baseline = training.strongest_baseline
     gain, choice = training.gains[baseline], "next"
-    if not gain.is_better and baseline != START:  # Otherwise, best_model.pth has the better weights.
+    # If the initial checkpoint is better, best_model.pth already has its weights.
+    if not (gain.is_better or gain.is_match or baseline == START):
         pretrained = {DEFAULT_MODEL: DEFAULT_BASE_WEIGHTS, DEFAULT_FLOW_MODEL: DEFAULT_COMPOSITE_WEIGHTS}
         weights = pretrained.get(baseline) or args.base_model_weights
         choice, with_extra = f"use {baseline}", with_extra and baseline != RGB_ALONE
@@ -55,8 +86,7 @@ def inference_command(
     args: argparse.Namespace, training: lib.Training, weights: Path, *, with_extra: bool
 ) -> str:
     """Return a command that segments the user's images at the validated scale, and saves their labels."""
-    script = "segment.py" if runs_as_package() else REPO_ROOT / "segment.py"
-    words: list[Any] = ["python", script, *_name_inputs(args, training.data)]
+    words: list[Any] = _name_inputs(args, training.data)
     if with_extra and not args.data_root:
         words.append("--flow")
     channel_options = ["flow", "optflow_method", "extra", "extra_bands", "extra_missing"]
@@ -74,6 +104,12 @@ def inference_command(
     else:
         words += ["--nspix", settings.val_n_spixels]
     words += ["--out", args.out_dir / "overlays", "--save_labels", args.out_dir / "superpixels"]
+    return _format_command("segment.py", words)
+
+
+def _format_command(script: str, options: Sequence[Any]) -> str:
+    """Return the command that runs a script from the working directory."""
+    words = ["python", script if runs_as_package() else REPO_ROOT / script, *options]
     here = f"{Path.cwd()}{os.sep}"  # Paths within the working directory become relative.
     return shlex.join(str(word).removeprefix(here) for word in words)
 

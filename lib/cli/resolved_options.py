@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 import lib
 from lib.cli.entry_point import Parser, option_name
+from lib.runtime.defaults import BASE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
 from lib.runtime.ranks import on_first_rank
 from lib.training.resuming import LOGGED_CHANGES, MOVED_DATA, MOVED_DAVIS, check_resumed
@@ -55,6 +56,8 @@ def resolve_options(
     parser.parse_args(argv)  # This reports unknown options.
     parsed, _ = parser.parse_known_args(argv, argparse.Namespace(**dict.fromkeys(defaults)))
     given = {name: value for name, value in vars(parsed).items() if value is not None and name in defaults}
+    if given.get("teacher") == NO_NETWORK:
+        given["teacher"] = None
     resume = given.get("resume")
     if resume == AUTO:
         resume = on_first_rank(lambda: lib.find_resumable((defaults | given)["out_dir"])) or AUTO
@@ -70,7 +73,10 @@ def resolve_options(
         preset["recipe"] = recipe
     values = defaults | preset | given | {"resume": resume}
     # Distillation alone would overwrite initial weights, and a composite has no teacher.
-    if "teacher" not in values or values["init_weights"]:
+    may_distill = "teacher" in values and not values["init_weights"]
+    if may_distill and values["distill_steps"] and "teacher" not in given:
+        values["teacher"] = values["teacher"] or SHIPPED_WEIGHTS[BASE]
+    if not (may_distill and values["teacher"]):
         values["distill_steps"] = preset["distill_steps"] if checkpoint else 0
 
     if checkpoint:
@@ -118,7 +124,8 @@ def _read_stored_options(parser: Parser, path: Path, given: Mapping[str, Any]) -
     if unknown := sorted(stored.keys() - vars(parser.parse_args([]))):
         advice = f"it has --{unknown[0]}; choose another `out_dir`"
         raise InputError(f"{path} comes from another script or version: {advice}", parameter="resume")
-    moved = {name: given[name] for name in (*MOVED_DATA, *MOVED_DAVIS) if name in stored and name in given}
+    paths = stored.keys() & {*MOVED_DATA, *MOVED_DAVIS}
+    moved = {name: given[name] for name in paths if given.get(name) is not None}
     for action in parser._actions:
         if action.dest in stored and not _accepts(parser, action, value := stored[action.dest]):
             raise InputError(f"{path} is damaged: its option --{action.dest} cannot be {value!r}")

@@ -129,7 +129,7 @@ def _training_keys(path: Path | str) -> set[str]:
     """Return the keys that a checkpoint stores. The pretrained models store none, and are listed above."""
     keys = set(read_checkpoint(path).get("training_data", ()))
     for name, (bsds_splits, video_lists) in _PRETRAINED_ON.items():
-        if filecmp.cmp(SHIPPED_WEIGHTS[name], path, shallow=False):
+        if SHIPPED_WEIGHTS[name].exists() and filecmp.cmp(SHIPPED_WEIGHTS[name], path, shallow=False):
             keys |= {_group_key("BSDS500", split) for split in bsds_splits}
             for video_list in video_lists:
                 videos = read_split(str(DEFAULT_BASE_WEIGHTS.with_name(video_list)))

@@ -8,10 +8,14 @@ from torch import Tensor, nn
 from torch.nn.modules.module import _global_forward_hooks, _global_forward_pre_hooks
 
 from lib.preprocessing.network_input import Window
-from lib.runtime.device import to_device
+from lib.runtime.device import to_device, without_autocast
 
 N_BASE_CHANNELS = 5  # L, a, b, y, x: see lib/preprocessing/network_input.py
 VECTOR_LENGTH = 8  # float32 numbers that a CPU with AVX2 computes at once
+
+# These weights of L, a, b, y and x were chosen on training images of BSDS500. Objects differ more reliably
+# in chroma than in lightness, which shading also changes.
+_SHORTCUT_SCALES = (2.5, 6.0, 6.0, 1.1, 1.1)
 
 
 class ConvBlock(nn.Sequential):
@@ -77,6 +81,20 @@ def is_plain_convolution(layers: nn.Sequential) -> bool:
     """Return True if some layers are a single plain convolution with a bias; see `is_plain`."""
     is_single = is_plain(layers, nn.Sequential) and len(layers) == 1
     return is_single and is_plain(layers[0], nn.Conv2d) and layers[0].bias is not None
+
+
+def initial_shortcut(n_features: int) -> Tensor:
+    """Return the linear map (n_features, 5) from [L, a, b, y, x] to the features of an untrained network.
+
+    It is a scaled identity, so training starts from a tuned SLIC instead of from blurred assignments.
+    """
+    return torch.eye(n_features, N_BASE_CHANNELS) * torch.tensor(_SHORTCUT_SCALES)
+
+
+def apply_shortcut(x: Tensor, shortcut: Tensor) -> Tensor:
+    """Apply a linear map (C, 5) to each pixel of the input channels (B, 5, H, W)."""
+    with without_autocast(x.device):  # bfloat16 cannot resolve large positions.
+        return F.conv2d(x, shortcut[:, :, None, None])
 
 
 def per_channel(values: Sequence[float], like: Tensor) -> Tensor:

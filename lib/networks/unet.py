@@ -5,10 +5,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from lib.networks.layers import (
-    N_BASE_CHANNELS,
     VECTOR_LENGTH,
     ConvBlock,
-    convolve,
+    apply_shortcut,
+    initial_shortcut,
     is_plain_convolution,
     per_channel,
     upsample_cropped,
@@ -16,15 +16,14 @@ from lib.networks.layers import (
 )
 from lib.networks.registry import ARCHITECTURES
 from lib.preprocessing.network_input import Window
-from lib.runtime.device import without_autocast
 
 
 class UNetExtractor(nn.Module):
     """Compute per-pixel features with a small U-Net, whose wide convolutions run at coarser scales.
 
     The convolutions take only the colors as input. The position enters through a linear shortcut from the
-    input to the features, which is fitted before training and then stays fixed. The input channels follow
-    the learned features. For the parameters, see `SSNModel`.
+    input to the features, which stays fixed in training. It is a scaled identity, unless it is fitted to a
+    teacher. The input channels follow the learned features. For the parameters, see `SSNModel`.
     """
 
     MID_GRAY = 13.0  # L = 50 at the default color scale; zero padding then adds gray instead of black
@@ -53,7 +52,7 @@ class UNetExtractor(nn.Module):
         self.output_conv = nn.Sequential(
             nn.Conv2d(narrow, n_out_features, 3, padding=1, padding_mode=padding_mode)
         )
-        self.register_buffer("shortcut", torch.zeros(n_out_features, N_BASE_CHANNELS))
+        self.register_buffer("shortcut", initial_shortcut(n_out_features))
 
     def forward(self, x: Tensor, window: Window | None = None) -> Tensor:
         """Map (B, 5, H, W) to (B, n_out_features + 5, H, W). A `window` must start at a multiple of 4."""
@@ -74,8 +73,7 @@ class UNetExtractor(nn.Module):
         else:
             learned = F.pad(self.GAIN * self.output_conv(fine), (0, 0, 0, 0, 0, n_zeros))
         shortcut = self.shortcut if self.sees_position else without_position(self.shortcut)
-        with without_autocast(x.device):  # bfloat16 cannot resolve large positions.
-            learned = convolve(x, pad(shortcut)[:, :, None, None], None, "zeros").add_(learned)
+        learned = apply_shortcut(x, pad(shortcut)).add_(learned)
         # Along the last axis, the concatenation keeps the channels-last memory format.
         parts = [learned[:, :n_features].movedim(1, -1), x.movedim(1, -1)]
         return torch.cat(parts, dim=-1).movedim(-1, 1)

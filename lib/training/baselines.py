@@ -7,6 +7,10 @@ from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.training.gain import DEFAULT_FLOW_MODEL, DEFAULT_MODEL, RGB_ALONE, START, TRAINING_FREE
 from model import CompositeSSNModel, SuperpixelModel
 
+# A replication of `fast` may have this much less ASA. The held-out images favor `fast`, which trained on
+# them, by about 0.001. Untrained features lose about 0.005.
+_REPLICATION_TOLERANCE = 0.002
+
 
 @dataclass(frozen=True)
 class Baseline:
@@ -19,6 +23,7 @@ class Baseline:
     # Fine-tuning can harm a model in ways that few images do not show, so its gain must be significant. A
     # network on top of a frozen base is kept after any gain.
     needs_significance: bool = False
+    tolerance: float | None = None  # see `Gain`
 
 
 def choose_baselines(
@@ -27,11 +32,13 @@ def choose_baselines(
     *,
     base: SuperpixelModel | None = None,
     with_default_flow: bool = False,
+    replicates_default: bool = False,
 ) -> list[Baseline]:
     """Return the baselines of a run that trains `model`. The first one wins a tie.
 
     They are the `initial` model if the run has one, the `base` of a composite without and with the extra
-    channels, and `fast_flow` if `with_default_flow`. Any other run is compared with the default model.
+    channels, and `fast_flow` if `with_default_flow`. Any other run is compared with the default model, which
+    it only has to match if it `replicates_default`. A pretrained model whose file is missing is omitted.
     """
     baselines = []
     if initial is not None:
@@ -39,6 +46,9 @@ def choose_baselines(
     if model.inputs.n_channels:
         base = base or model.colour_alone()
         baselines += [Baseline(base, name=RGB_ALONE), Baseline(base, name=TRAINING_FREE, with_extra=True)]
-    if with_default_flow:
+    if with_default_flow and DEFAULT_COMPOSITE_WEIGHTS.exists():
         baselines.append(Baseline(DEFAULT_COMPOSITE_WEIGHTS, name=DEFAULT_FLOW_MODEL))
-    return baselines or [Baseline(DEFAULT_BASE_WEIGHTS, name=DEFAULT_MODEL)]
+    if not baselines and DEFAULT_BASE_WEIGHTS.exists():
+        tolerance = _REPLICATION_TOLERANCE if replicates_default else None
+        baselines.append(Baseline(DEFAULT_BASE_WEIGHTS, name=DEFAULT_MODEL, tolerance=tolerance))
+    return baselines

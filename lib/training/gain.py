@@ -29,6 +29,12 @@ class Gain(NamedTuple):
     n_samples: int
     needs_significance: bool = True  # If False, any positive gain makes a model the better one.
     is_selected: bool = False  # True if the model is the best of several validations
+    tolerance: float | None = None  # If the aim is to replicate the other model, this much less is a match.
+
+    @property
+    def is_match(self) -> bool:
+        """True if the model has replicated the score of the other one."""
+        return self.tolerance is not None and self.mean >= -self.tolerance
 
     @property
     def is_better(self) -> bool:
@@ -75,7 +81,11 @@ def describe_gain(
     if gain.n_samples == 1:
         unit = re.sub(r"s\b", "", unit, count=1)  # as in "group of images"
     samples = f"{gain.n_samples} {'held-out' if is_held_out else 'validation'} {unit}"
-    text = f"gain over {over}: {gain} in {METRICS[metric].symbol} on {samples}"
+    difference = f"{gain} in {METRICS[metric].symbol} on {samples}"
+    if gain.tolerance is not None:
+        verb = "matches" if gain.is_match else "does not match"
+        return f"the run {verb} {over}, fast: {difference}, where a match needs at least {-gain.tolerance:g}"
+    text = f"gain over {over}: {difference}"
     if gain.mean <= 0:
         return f"no {text}"
     if not gain.is_shown:

@@ -10,7 +10,7 @@ from lib.training.recipe import RunSettings
 
 # With a new number of steps or a new rate, the learning rate continues on the curve of the new schedule.
 LOGGED_CHANGES = ("batch_size", "learning_rate", "n_workers", "n_steps")
-# These files and folders may have moved if the training images are the same, but they cannot be added.
+# These paths may have moved if the training images are the same, but none can be added or removed.
 MOVED_DATA = ("bsds_root", "data_root", "detector", "extra", "flow", "labels", "teacher", "val_data_root")
 MOVED_DAVIS = ("davis_root", "davis_optflow_folder")
 _CHANGES_THE_SCORE = ("ignore_background", "val_n_spixels")
@@ -37,7 +37,8 @@ def find_contradiction(
     for name, value in ours.items():
         expected = stored.get(name, value)
         is_same_file = isinstance(value, Path) and value.resolve() == Path(str(expected)).resolve()
-        may_have_moved = name in MOVED_DATA and str(expected) != "None"  # Some runs store None as text.
+        is_in_both = value is not None and str(expected) != "None"  # Some runs store None as text.
+        may_have_moved = name in MOVED_DATA and is_in_both
         if value != expected and not (name in free or is_same_file or may_have_moved):
             return name
     return None

@@ -43,14 +43,8 @@ class RunFolder:
     ) -> None:
         self.folder, self.description, self.metric = folder, description, metric
         step, log = state["step"], folder / LOG
-        best_model = folder / BEST_MODEL
-        if overwrite:  # Fine-tuning stores its initial checkpoint before the first step.
-            has_run = best_model.exists() and _has_trained(best_model)
-        else:
-            has_run = any(path.exists() for path in (best_model, folder / LAST_MODEL, log))
-        if is_new and (has_run or list_checkpoints(folder)):
-            advice = "choose another folder, or continue it with `resume` auto and the script that started it"
-            raise InputError(f"{folder} contains an earlier run: {advice}", parameter="out_dir")
+        if is_new:
+            reject_earlier_run(folder, overwrite=overwrite)
         prepare_out_dir(folder)
         if not is_new:
             self.save(LAST_MODEL, state)
@@ -104,6 +98,18 @@ class RunFolder:
         self.save(f"checkpoint_{entries['step']:08}.pth", entries)
         for older in list_checkpoints(self.folder)[n_kept:]:
             older.unlink()
+
+
+def reject_earlier_run(folder: Path, *, overwrite: bool) -> None:
+    """Raise an InputError if a folder holds a run. `overwrite` allows one that has no trained checkpoint."""
+    best_model = folder / BEST_MODEL
+    if overwrite:  # Fine-tuning stores its initial checkpoint before the first step.
+        has_run = best_model.exists() and _has_trained(best_model)
+    else:
+        has_run = any(path.exists() for path in (best_model, folder / LAST_MODEL, folder / LOG))
+    if has_run or list_checkpoints(folder):
+        advice = "choose another folder, or continue it with `resume` auto and the script that started it"
+        raise InputError(f"{folder} contains an earlier run: {advice}", parameter="out_dir")
 
 
 def read_run(path: Path) -> dict[str, Any]:

@@ -29,6 +29,7 @@ def resume(printed):
     step = torch.load("run/last_model.pth", weights_only=True)["step"]
     assert step >= 3, printed
     assert printed.count(f"stopped at step {step};") == 1, printed
+    assert "or evaluate run/last_model.pth" in printed
     return step, train_base_model.main(
         ["--resume=run/last_model.pth", f"--train_iter={step + 2}", "--nworkers=0"]
     )

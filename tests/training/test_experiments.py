@@ -6,7 +6,6 @@ import re
 import pytest
 
 import train_base_model
-from lib.cli.resolved_options import resolve_options
 from lib.training.run_folder import read_log
 
 SHORT = "--crop_size 64 --nspix 4 --val_nspix 8 --batchsize 2 --nworkers 0 --device cpu --precision fp32"
@@ -25,7 +24,8 @@ def train(bsds_root, tmp_path):
 @pytest.mark.usefixtures("no_verdict")
 def test_a_short_recipe_reaches_the_ground_truth(train):
     one, other = (
-        train(f"--recipe cpu --train_iter 7 --loss {loss}", loss) for loss in ("soft_iou", "cross_entropy")
+        train(f"--recipe cpu --teacher base --train_iter 7 --loss {loss}", loss)
+        for loss in ("soft_iou", "cross_entropy")
     )
     assert one.recipe.distill_steps == 2  # 4,000 of 14,000 steps in the full recipe
     assert not one.model.feature_extract.output_conv[0].weight.equal(
@@ -67,8 +67,8 @@ def test_unused_options_give_a_warning(train, caplog, options, unused):
 
 
 def test_the_command_line_overrides_the_recipe_and_nothing_changes_the_result():
-    argv = ["--recipe=cpu", "--train_iter=70", "--lr=0.5"]
-    args = resolve_options(train_base_model.build_parser(), argv, train_base_model.RECIPES)
+    argv = ["--recipe=cpu", "--train_iter=70", "--lr=0.5", "--teacher=base", "--bsds_root=."]
+    args = train_base_model.read_options(argv)
     assert (args.lr, args.crop_size, args.distill_steps, args.seed) == (0.5, 176, 20, 0)
     with pytest.raises(AttributeError, match="cannot set lr"):
         args.lr = 1

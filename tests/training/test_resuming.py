@@ -54,7 +54,7 @@ def start_run(name, more_options=""):
     """Train a new run, and check that it calls nothing in the legacy folders."""
     main, options = RUNS[name]
     called = list_legacy_calls(main, f"{options} {more_options}".split())
-    # Two of the runs load an older checkpoint: the teacher `base`, or the model `small`.
+    # Two of the runs load an older checkpoint: `contour` for its detector, or the model `small`.
     assert called == ({"upgrade_arguments"} if name in ("cpu", "detector") else set())
 
 

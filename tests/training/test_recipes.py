@@ -1,0 +1,178 @@
+"""The recipes lead from BSDS500 to a model like `fast`, and a run without a recipe points to them."""
+
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+import lib
+import train_base_model
+import train_optflow_composite_model
+from lib.cli.advice import advise
+from lib.cli.entry_point import with_options
+from lib.networks.detector import ContourNetwork
+from lib.runtime.defaults import SHIPPED_WEIGHTS
+from lib.runtime.errors import InputError, RunError
+from lib.training.gain import DEFAULT_MODEL
+from programs import REPO_ROOT, run_python
+
+SHORT = "--bsds_root BSR --crop_size 64 --nspix 4 --val_nspix 8 --batchsize 2 --nworkers 0 --precision fp32"
+SCRIPTS = [(train_base_model, "--bsds_root BSR"), (train_optflow_composite_model, "--davis_root BSR")]
+
+
+@pytest.fixture(autouse=True)
+def _in_folder_with_bsds(bsds_root, monkeypatch, caplog):
+    monkeypatch.chdir(bsds_root.parent)
+    caplog.set_level("INFO")
+
+
+@pytest.fixture
+def random_backbone(monkeypatch):
+    """Replace the download of the ImageNet weights."""
+    monkeypatch.setattr(lib, "start_contour_network", ContourNetwork)
+
+
+def train(options):
+    return train_base_model.main(f"{SHORT} --device cpu {options}".split())
+
+
+@pytest.mark.parametrize(
+    ("options", "teacher", "distill_steps", "lr"),
+    [
+        ("--recipe scratch", None, 0, 0.01),
+        ("--recipe cpu", None, 0, 0.01),
+        ("--recipe gpu", None, 0, 0.01),
+        ("--recipe cpu --teacher base", "base", 4000, 0.003),
+        ("--recipe gpu --teacher small --distill_steps 0", "small", 0, 0.003),
+        ("--recipe cpu --distill_steps 9", "base", 9, 0.003),
+        ("--distill_steps 9", "base", 9, 0.003),
+        ("--recipe cpu --distill_steps 9 --teacher none", None, 0, 0.01),
+        ("--recipe small", "base", 0, 0.006),
+    ],
+)
+def test_the_options_of_distillation(options, teacher, distill_steps, lr):
+    args = train_base_model.read_options(f"--bsds_root BSR {options}".split())
+    assert (args.teacher, args.distill_steps, args.lr) == (SHIPPED_WEIGHTS.get(teacher), distill_steps, lr)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", train_base_model.RECIPES)
+@pytest.mark.usefixtures("no_training", "random_backbone")
+def test_every_recipe_starts_without_a_teacher(recipe):
+    run = train(f"--recipe {recipe} --teacher none")
+    assert {task.teacher for task in run.tasks} == {None}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "other"), [("none", "small"), ("small", "none")])
+@pytest.mark.usefixtures("no_verdict")
+def test_a_resumed_run_neither_gains_nor_loses_a_teacher(first, other):
+    options = "--recipe small --resume auto --teacher"
+    train(f"{options} {first} --train_iter 1")
+    with pytest.raises(InputError, match=r"`teacher` .* contradicts"):
+        train(f"{options} {other} --train_iter 2")
+    assert train(f"{options} {first} --train_iter 2").step == 2
+
+
+def test_untrained_features_start_from_the_scaled_input():
+    model = lib.build_fast_model(n_mid_channels=4).model.eval()
+    torch.nn.init.zeros_(model.feature_extract.output_conv[0].weight)
+    torch.nn.init.zeros_(model.feature_extract.output_conv[0].bias)
+    features = model.pixel_features(torch.ones(1, 5, 8, 12))
+    assert features[0, :7, 3, 3].tolist() == pytest.approx([2.5, 6, 6, 1.1, 1.1, 0, 0])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict", "random_backbone")
+def test_scratch_trains_both_networks_and_resumes_exactly(device, monkeypatch):
+    monkeypatch.setattr(lib, "resolve_device", lambda _: device)
+    train("--recipe scratch --train_iter 2 --save_interval 1")
+    first, whole = (lib.read_run(Path(f"log/checkpoint_{step:08}.pth"))["last_weights"] for step in (1, 2))
+    changed = {key.split(".")[0] for key in whole if "weight" in key and not whole[key].equal(first[key])}
+    assert changed == {"feature_extract", "contours"}
+    resumed = train_base_model.main(["--resume=log/checkpoint_00000001.pth"]).model.cpu()
+    tolerance = 1e-2 if device.type == "cuda" else 0
+    torch.testing.assert_close(dict(resumed.state_dict()), dict(whole), rtol=0, atol=tolerance)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_verdict", "random_backbone")
+def test_cpu_trains_the_features_of_scratch_and_copies_the_detector():
+    scratch, cpu = (train(f"--recipe {name} --train_iter 3 --out_dir {name}") for name in ("scratch", "cpu"))
+    features = (run.model.feature_extract.state_dict() for run in (scratch, cpu))
+    torch.testing.assert_close(*features, rtol=0, atol=0)
+    fast = lib.load_model("fast").model
+    torch.testing.assert_close(cpu.model.contours.state_dict(), fast.contours.state_dict())
+    assert scratch.model.config() | {"pipeline": None} == fast.config() | {"pipeline": None}
+
+
+def test_scratch_fails_before_its_first_step_without_the_backbone(tmp_path, monkeypatch):
+    constants = pytest.importorskip("huggingface_hub.constants")
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    with pytest.raises(RunError, match="hf download"):
+        train("--recipe scratch")
+    assert not Path("log").exists()
+
+
+WITHOUT_CHECKPOINTS = f"""
+import eval_base_model, lib, train_base_model
+from lib import cli
+from lib.networks.detector import ContourNetwork
+
+def main():
+    for n_steps in ("1", "2"):
+        train_base_model.main([*"{SHORT} --recipe scratch --resume auto --train_iter".split(), n_steps])
+    eval_base_model.main("--bsds_root BSR --base_model_weights log/best_model.pth --nworkers 0".split())
+
+lib.start_contour_network = ContourNetwork
+cli.run(main)
+"""
+
+
+@pytest.mark.integration
+def test_scratch_needs_no_pretrained_model(tmp_path):
+    shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")
+    for script in REPO_ROOT.glob("*.py"):
+        shutil.copy(script, tmp_path)
+    lines = run_python(["-c", WITHOUT_CHECKPOINTS], tmp_path)
+    assert sum(line.startswith("next: ") and "log/best_model.pth" in line for line in lines) == 2
+    assert not any(DEFAULT_MODEL in line for line in lines)
+    assert lines[-1].startswith("BSDS500 test: ASA 0.")
+
+
+@pytest.mark.slow
+def test_the_verdict_says_whether_a_run_matches_fast(caplog):
+    run = train("--recipe cpu --train_iter 1")
+    assert "a match needs" in caplog.text
+    args = train_base_model.read_options(["--bsds_root=BSR"])
+    for loss, verdict, advice in ((0.001, "matches", "next"), (0.003, "does not match", "use the default")):
+        caplog.clear()
+        run.scores = [[run.baseline_scores[DEFAULT_MODEL] - loss]]
+        lib.conclude(run, lib.choose_baselines(run.model, replicates_default=True))
+        assert f"the run {verdict} the default model" in caplog.text
+        assert "learning_rate" not in caplog.text
+        assert advise(args, run).startswith(advice)
+
+
+@pytest.mark.parametrize(("script", "data"), SCRIPTS)
+@pytest.mark.parametrize("options", ["", "--recipe cpu", "--train_iter 9"])
+def test_the_default_length_gives_a_command_before_any_data_is_read(script, data, options, caplog):
+    shutil.rmtree("BSR/BSDS500")
+    with pytest.raises(InputError, match="BSR"):
+        script.main(f"{data} --out_dir mine --device cpu {options}".split())
+    warnings = [with_options(message) for message in caplog.messages if "500,000 steps" in message]
+    commands = [shlex.split(message.partition(": python ")[2]) for message in warnings]
+    expected = [script.__file__, *f"{data} --device cpu --recipe cpu --out_dir mine_cpu".split()]
+    assert commands == ([] if options else [expected])
+
+
+@pytest.mark.parametrize(("script", "data"), SCRIPTS)
+def test_a_used_folder_is_reported_before_any_data_is_read(script, data):
+    shutil.rmtree("BSR/BSDS500")
+    Path("log").mkdir()
+    Path("log/log.jsonl").touch()
+    with pytest.raises(InputError, match="contains an earlier run"):
+        script.main(f"{data} --recipe cpu".split())
