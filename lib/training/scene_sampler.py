@@ -12,7 +12,7 @@ from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.preprocessing.image import NO_NEIGHBORS
 from lib.runtime.notices import log_once
 from lib.training.augmentation import recolor, zoom_image
-from lib.training.crops import draw_index
+from lib.training.crops import draw_image
 from lib.training.recipe import Recipe
 
 logger = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ class SceneSampler:
         if kind in ("small", "slowed"):
             return self._draw_slower(number, rng, is_slowed=kind == "slowed")
         is_slow = kind.startswith("slowly")
-        still = self._draw_in_turn(self.still_images, number)
+        still = draw_image(self.still_images, self.recipe.seed, number)
         # The coarser annotations of an image follow objects, and the finer ones their parts.
         annotations = sorted(still.annotations, key=np.max)[:2]
         still = still._replace(annotations=[annotations[rng.integers(len(annotations))]], extra=None)
@@ -86,7 +86,7 @@ class SceneSampler:
             return None
         if kind.endswith("pasted"):
             is_on_video = not is_slow and rng.random() < _PASTED_ON_VIDEO
-            frame = recolor(self._draw_in_turn(self.dataset, number), rng) if is_on_video else None
+            frame = recolor(draw_image(self.dataset, self.recipe.seed, number), rng) if is_on_video else None
             draw_frame = partial(self._draw_frame, rng)
             return synthetic_motion.paste_objects(frame, still, draw_frame, rng, style, is_slow=is_slow)
         if kind.endswith("moved"):
@@ -122,7 +122,7 @@ class SceneSampler:
         from lib.training.scenes import clips, synthetic_motion
 
         zoom = clips.draw_log_uniform(*(_SLOWED_ZOOMS if is_slowed else _SMALL_ZOOMS), rng)
-        frame = zoom_image(self._draw_in_turn(self.dataset, number), zoom, is_flow=self.is_flow)
+        frame = zoom_image(draw_image(self.dataset, self.recipe.seed, number), zoom, is_flow=self.is_flow)
         if min(frame.image_rgb.shape[:2]) < synthetic_motion.MIN_SIDE:
             return None
         if not self.recipe.keeps_appearance and rng.random() < RECOLORED:
@@ -134,7 +134,3 @@ class SceneSampler:
     def _draw_frame(self, rng: np.random.Generator) -> SegmentedImage:
         """Return a random annotated frame, whose objects a synthetic scene shows."""
         return check_image(self.frames[int(rng.integers(len(self.frames)))])
-
-    def _draw_in_turn(self, images: Any, number: int) -> SegmentedImage:
-        """Return the image of an example, in an order that visits all images equally often."""
-        return check_image(images[draw_index(len(images), self.recipe.seed, number)])

@@ -21,7 +21,7 @@ import train_optflow_composite_model as training
 from demo.make_videos import draw_video
 from helpers import fails_with, make_texture, write_flo
 from lib.datasets.splits import separate
-from lib.training import fusion_crops, scene_sampler
+from lib.training import fusion_crops
 from lib.training.gain import DEFAULT_FLOW_MODEL, START, list_doubts
 from ssn_superpixels import SuperpixelLayer, load_model
 
@@ -186,7 +186,7 @@ def test_only_the_recipes_for_davis_recolor_and_enlarge_the_frames(options, is_v
         return [np.zeros((1, 8, 8))] * 6, np.zeros((1, 1), int)
 
     monkeypatch.setattr(crops, "compute_inputs", record)
-    monkeypatch.setattr(scene_sampler, "_REHEARSED", 0)  # This test concerns the real frames.
+    monkeypatch.setattr(crops.scenes, "draw_rehearsal", lambda _: None)  # This test concerns the real frames.
     monkeypatch.setattr(fusion_crops, "_pad", lambda *_: None)
     for number in range(40):
         crops._make_example(number)

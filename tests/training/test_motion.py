@@ -16,7 +16,6 @@ from lib.training.fusion_crops import FusionCrops
 from lib.training.motion_targets import motion_target
 from lib.training.optimizers import Muon
 from lib.training.run_folder import read_log
-from lib.training.scene_sampler import SceneSampler
 from lib.training.scenes import synthetic_motion
 from scenes import make_scene, make_scenes
 
@@ -91,7 +90,8 @@ def test_crowds_and_waves_leave_the_scenes_without_objects_their_fraction(learns
     for name in ("paste_objects", "move_objects", "move_camouflaged"):
         monkeypatch.setattr(synthetic_motion, name, find_style)
     monkeypatch.setattr(synthetic_motion, "move_background", lambda *_: "empty")
-    monkeypatch.setattr(SceneSampler, "_draw_slower", lambda *_, **__: None)
+    for name in ("slow_down", "estimate_again"):
+        monkeypatch.setattr(synthetic_motion, name, lambda *_: None)
     crops = build_crops(make_scene("flow", (32, 48)), None, learns_motion=learns_motion)
     drawn = [crops.scenes.draw_synthetic(idx, np.random.default_rng(idx)) for idx in range(1000)]
     styles = [each for each in drawn if each not in (None, "empty")]
@@ -139,8 +139,8 @@ def test_own_videos_with_stored_flow_need_no_opencv(monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, "cv2", None)
     monkeypatch.delitem(sys.modules, synthetic_motion.__name__)
     monkeypatch.delattr(sys.modules[synthetic_motion.__package__], "synthetic_motion")
-    monkeypatch.setattr("lib.training.scene_sampler._REHEARSED", 1)
-    assert build_crops(make_scene("flow"), keeps_appearance=True)[0]["motion"].any()
+    crops = build_crops(make_scene("flow"), keeps_appearance=True, batch_size=1)
+    assert all(crops[idx]["motion"].any() for idx in range(16))
     assert "without OpenCV" in caplog.text
 
 
