@@ -284,7 +284,8 @@ def check_image(image: SegmentedImage) -> SegmentedImage:
             extra = extra.astype(np.float32, copy=False)
         if np.isinf(extra).any():  # NaN is allowed, because it marks a missing measurement.
             raise InputError(f"{name}: the extra channels contain infinite values; replace them with NaN")
-    annotations = [labels.astype(np.int32, copy=False) for labels in image.annotations]
+    # MATLAB files are column-major, so Pillow would otherwise transpose them for every crop.
+    annotations = [labels.astype(np.int32, order="C", copy=False) for labels in image.annotations]
     neighbors = Neighbors(*image.neighbors)
     if any(each is not None and (each.shape, each.dtype) != (pixels.shape, np.uint8) for each in neighbors):
         raise InputError(f"{name}: the neighbors must be uint8 of shape {pixels.shape}, like the image")
