@@ -230,7 +230,7 @@ def _is_gray_palette(image: Image.Image) -> bool:
 def looks_inverted(labels: np.ndarray) -> bool:
     """Return True if the background of a mask (H, W) is many islands within a single object."""
     labels = np.ma.filled(labels, 0)
-    if np.mean(_border_of(labels) != 0) <= 0.5 or np.ptp(labels[labels != 0]) > 0:
+    if np.mean(border_of(labels) != 0) <= 0.5 or np.ptp(labels[labels != 0]) > 0:
         return False
     sizes = np.bincount(label(labels != 0)[labels != 0])
     # Most blocks between roads reach the border of the image.
@@ -285,12 +285,13 @@ def _read_paint(pixels: np.ndarray) -> np.ndarray:
         is_flat = maximum_filter(minimum_filter(alpha, 3) == maximum_filter(alpha, 3), 3)
         is_painted &= is_flat | (alpha > peaks[strokes] / 2)
     # Black that surrounds transparent pixels is a background from which the objects were erased.
-    if not colors[is_painted].any() and _border_of(is_painted).mean() < 0.5:
+    if not colors[is_painted].any() and border_of(is_painted).mean() < 0.5:
         colors = np.full_like(colors, 255)
     return colors * is_painted[..., None]
 
 
-def _border_of(pixels: np.ndarray) -> np.ndarray:
+def border_of(pixels: np.ndarray) -> np.ndarray:
+    """Return the pixels along the four sides of an image."""
     return np.concatenate([pixels[0], pixels[-1], pixels[:, 0], pixels[:, -1]])
 
 

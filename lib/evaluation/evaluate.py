@@ -23,6 +23,7 @@ import torch
 from tqdm import tqdm
 
 from lib.cell_grid import check_n_spixels
+from lib.datasets.backgrounds import warn_of_scored_background
 from lib.datasets.base import check_image, groups_of
 from lib.datasets.loaders import evaluation_loader, usable_workers
 from lib.datasets.provenance import warn_of_propagated_masks
@@ -129,6 +130,8 @@ def run_evaluation(
     check_metrics(metrics)
     for each in sets:
         warn_of_propagated_masks(each.dataset, each.name)
+        if ignore_background:
+            warn_of_scored_background(each.dataset, each.name)
     is_default = set(metrics) in (set(DEFAULT_METRICS), set(REPORTED_METRICS))
     names = MAIN_METRICS if is_default else metrics
     stored_metrics = tuple(read_record(out_dir).get("metrics", ())) if out_dir and resume else ()
