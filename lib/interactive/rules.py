@@ -25,7 +25,12 @@ _DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
 # object around it, if there is one. It must cover this fraction of the image, and at least half of its
 # outline must have this strength in the boundary map.
 _MIN_OBJECT_AREA, _MIN_OUTLINE_STRENGTH = 0.002, 0.01
-_MAX_BORDER_FRACTION = 0.5  # A mask that covers more of the image border is the background.
+# Sky and water run out of the image as a close-up does, but they are plain: fewer of the boundaries between
+# their regions have that strength. This fraction separates the two on training frames of DAVIS.
+_MIN_STRUCTURE = 0.6
+# An enclosed object may be plain. The required structure rises from 0 until this fraction of the outline lies
+# on the image border.
+_OPEN_OUTLINE = 0.4
 _FRAGMENT_PIXELS = 64  # A smaller component is a fragment.
 
 
@@ -76,13 +81,17 @@ def change_regions(regions: ClickRegions, mask: np.ndarray, click: Click, logits
 
 def _is_object(regions: ClickRegions, mask: np.ndarray) -> bool:
     """Return False if a mask of whole regions is tiny, the background, or a part of a plain area."""
-    is_inside = regions.leaves != OUTSIDE
-    if mask[is_inside & ~binary_erosion(is_inside)].mean() > _MAX_BORDER_FRACTION:
+    n_selected_sides = (regions.coverage(mask) > 0)[regions.edges].sum(axis=0)
+    is_outline, is_inner = n_selected_sides == 1, n_selected_sides == 2
+    visible_lengths = regions.lengths * (regions.strengths >= _MIN_OUTLINE_STRENGTH)
+    outline = regions.lengths[is_outline].sum()
+    is_tiny = mask.sum() < _MIN_OBJECT_AREA * regions.sizes.sum()
+    if is_tiny or visible_lengths[is_outline].sum() <= outline / 2:
         return False
-    is_outline = np.not_equal(*(regions.coverage(mask) > 0)[regions.edges])
-    lengths, is_visible = regions.lengths[is_outline], regions.strengths[is_outline] >= _MIN_OUTLINE_STRENGTH
-    is_large = mask.sum() >= _MIN_OBJECT_AREA * regions.sizes.sum()
-    return bool(is_large and lengths[is_visible].sum() > lengths.sum() / 2)
+
+    on_border = np.sum(mask & ~binary_erosion(regions.leaves != OUTSIDE)) / regions.side
+    min_structure = np.interp(on_border / (on_border + outline), [0, _OPEN_OUTLINE], [0, _MIN_STRUCTURE])
+    return bool(visible_lengths[is_inner].sum() >= min_structure * regions.lengths[is_inner].sum())
 
 
 def _set_details(

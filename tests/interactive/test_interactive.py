@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 from PIL import Image
 from scipy.ndimage import binary_dilation
-from skimage.data import astronaut, chelsea, horse
+from skimage.data import astronaut, chelsea, grass, horse
 
 from benchmarks.benchmark_clicks import click_and_score
 from lib.interactive import ObjectSelector
@@ -103,6 +103,27 @@ def test_a_first_click_on_a_highlight_means_the_object(segmenter, zoom):
     image_rgb[179:182, 179:182] = 255
     image_rgb, is_disc = (each.repeat(zoom, axis=0).repeat(zoom, axis=1) for each in (image_rgb, is_disc))
     assert iou(segmenter(image_rgb, 60).select([(180 * zoom, 180 * zoom)]), is_disc) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("top", [0, 110, 220], ids=["sky", "river", "lake"])
+def test_a_first_click_on_a_distant_object_does_not_select_its_background(top):
+    image_rgb = grass()[:360, :, None] * [0.4, 0.8, 0.3]
+    image_rgb[top : top + 140] = np.random.default_rng(0).normal((90, 140, 210), 2, (140, 512, 3))
+    points = [(top + 40 + 15 * idx, 60 + 95 * idx) for idx in range(5)]
+    for row, col in points:
+        image_rgb[row - 1 : row + 2, col - 1 : col + 2] = RED
+    regions = load("fast")(image_rgb.astype(np.uint8), 200)
+    assert [regions.select([point]).sum() for point in points] == 5 * [9]
+
+
+@pytest.mark.slow
+def test_a_first_click_on_a_highlight_selects_a_close_up():
+    image_rgb, points = chelsea().copy(), [(110, 170), (240, 260), (200, 100)]
+    for row, col in points:
+        image_rgb[row - 1 : row + 2, col - 1 : col + 2] = 255
+    regions = load("fast")(image_rgb, 200)
+    assert min(regions.select([point]).mean() for point in points) > 0.5
 
 
 @pytest.mark.parametrize(
