@@ -30,7 +30,6 @@ from lib.runtime.defaults import (
     SHIPPED_WEIGHTS,
 )
 from lib.runtime.errors import DamagedFileError, InputError, is_out_of_memory, missing_path
-from lib.runtime.forks import limit_threads_after_fork
 from lib.runtime.pipeline_settings import PipelineSettings
 from lib.runtime.scalars import to_builtin
 from lib.runtime.settings import check_settings
@@ -200,7 +199,6 @@ def read_checkpoint(path: Path | str) -> dict[str, Any]:
     The result has at least "weights" (a state dict) and "model_args" (empty for a bare state dict). Raises an
     InputError if the file is missing or cannot be read, and a DamagedFileError if it is no weight file.
     """
-    limit_threads_after_fork()
     path = Path(path)
     if (path / "best_model.pth").is_file():
         raise InputError(f"{path} is the folder of a run; give its checkpoint, {path / 'best_model.pth'}")

@@ -20,7 +20,6 @@ from torch import Tensor
 from torch.backends import cuda, cudnn, mkldnn, mps
 
 from lib.runtime.errors import InputError
-from lib.runtime.forks import limit_threads_after_fork
 from lib.runtime.ranks import local_rank, n_ranks
 
 logger = logging.getLogger(__name__)
@@ -115,8 +114,7 @@ def full_precision(device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def network_inference(device: torch.device = _CPU) -> Iterator[None]:
-    """Run networks in `full_precision` and without gradients, also in a forked process."""
-    limit_threads_after_fork()
+    """Run networks in `full_precision` and without gradients."""
     with torch.no_grad(), full_precision(device):
         yield
 

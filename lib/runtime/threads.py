@@ -4,7 +4,8 @@ Half of the pipeline is single-threaded NumPy, so one image per core is faster t
 NumPy, PyTorch and OpenCV release the interpreter lock while they compute.
 """
 
-from collections import deque
+import os
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -22,7 +23,8 @@ _MAX_THREADS = 8  # They keep a GPU busy while the CPU reads, merges and writes.
 _MAX_PIXELS = 2**25  # in all images that are in progress, which limits the memory
 
 _lock = Lock()
-_saved_counts: list[int] = []  # one entry for each open block of `one_thread`
+# One entry for each open block of `one_thread`, by process. A child must not restore its parent's number.
+_saved_counts: dict[int, list[int]] = defaultdict(list)
 
 
 def count_threads(device: torch.device, n_pixels: int, wanted: int | None = None) -> int:
@@ -62,13 +64,14 @@ def one_thread() -> Iterator[None]:
     """Let PyTorch use one thread. Blocks in several threads all restore the number from before the first."""
     with _lock:
         n_now = torch.get_num_threads()  # In a new thread, PyTorch would otherwise reset the number later.
-        _saved_counts.append(_saved_counts[0] if _saved_counts else n_now)
+        saved = _saved_counts[os.getpid()]
+        saved.append(saved[0] if saved else n_now)
         torch.set_num_threads(1)
     try:
         yield
     finally:
         with _lock:
-            torch.set_num_threads(_saved_counts.pop())
+            torch.set_num_threads(saved.pop())
 
 
 def _map_ahead(

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from programs import REPO_ROOT, run_python
+from programs import REPO_ROOT, run_in_new_interpreter, run_python
 
 PROGRAM = """
 import multiprocessing, pickle
@@ -91,3 +91,32 @@ def test_the_networks_give_the_results_of_the_parent():
 def test_a_worker_is_the_first_to_use_the_package(in_parent, in_worker):
     program = FIRST_USE.format(in_parent=in_parent, in_worker=in_worker)
     assert run_python(["-c", program], REPO_ROOT) == ["50", "50"]
+
+
+OWN_THREADS = """
+import multiprocessing, os
+os.environ["OMP_NUM_THREADS"] = "2"
+import ssn_superpixels
+
+def work():
+    import torch
+
+    at_first = torch.get_num_threads()
+    torch.set_num_threads(3)
+    ssn_superpixels.SuperpixelLayer.from_checkpoint()(torch.rand(1, 3, 160, 200), 12)
+    return at_first, torch.get_num_threads()
+
+def work_in_child():
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply_async(work).get(timeout=60)
+
+print(work_in_child() == work())
+print(*work_in_child(), *work())
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
+def test_a_worker_keeps_the_threads_that_it_asks_for():
+    """The parent loads PyTorch between the two forks, so only the second child starts with one thread."""
+    assert run_in_new_interpreter(["-c", OWN_THREADS], REPO_ROOT) == ["True", "1 3 3 3"]
