@@ -253,7 +253,7 @@ BASE, COMPOSITE = SSNPix(), CompositeSSNModel(4, 2)
         (BASE, IMAGE_RGB, 2, {"mask": PARTS}, "the mask is in 12 parts, .* but 2 are requested"),
         (BASE, IMAGE_RGB, 2, {"exact": True, "connected": False}, "needs connected ones"),
         (BASE, IMAGE_RGB, 24, {"with_features": True}, "without a network has no learned features"),
-        (COMPOSITE, IMAGE_RGB, 24, {}, "needs optical flow, but the image has none"),
+        (COMPOSITE, IMAGE_RGB, 24, {}, "needs optical flow, but the image has none.*`neighbors`"),
         (COMPOSITE, IMAGE_RGB, 24, {"extra": np.zeros((60, 60, 4))}, "is 60x60, but the image is 92x60"),
         (COMPOSITE, IMAGE_RGB, 24, {"extra": np.full((60, 92, 4), np.nan)}, "NaN or infinite values"),
         (COMPOSITE, IMAGE_RGB, 24, {"extra": np.full((60, 92, 4), 1e30)}, "features .* cannot be clustered"),

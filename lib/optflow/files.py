@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +16,8 @@ from lib.files.atomic import real_path
 from lib.files.images import check_header
 from lib.files.pillow import read_wide_colors
 from lib.files.reading import named_errors
-from lib.optflow.consistency import invert_flow
+from lib.files.videos import Video
+from lib.optflow.consistency import invert_flow, zero_unknown
 from lib.pairing.kinds import FRAME_OR_EXTRA_WORD, words_of
 from lib.pairing.listing import list_folders, list_visible
 from lib.pairing.numbering import counter_of, has_gaps, in_order, numbers_of, original_names, read_numbers
@@ -121,7 +123,24 @@ class FlowFolder:
                 before = files[int(np.argmax(np.diff(numbers)))]
                 advice = "add it, or number the files consecutively if the frames have the same gap"
                 raise InputError(f"the flow file after {before} is missing; {advice}")
+        self.warn_if_late()
         return FlowFiles(self.path, self.forward, self.backward)
+
+    def warn_if_late(self, video: Video | None = None) -> None:
+        """Warn if a first file of zeros seems to pad the forward flow to one file per frame."""
+        if len(self.forward) < max(2, len(video or ())):
+            return
+        with suppress(InputError):  # An unusable file is reported when its frame is segmented.
+            first, second = (zero_unknown(read_flow_file(file)) for file in self.forward[:2])
+            if first.any() or not second.any():
+                return
+            frames = list(islice(video.read(), 2)) if video else []
+            if len(frames) < 2 or not np.array_equal(frames[0], frames[1]):  # A repeated frame has no motion.
+                text = (
+                    "%s holds only zeros; if it is a placeholder, all flow is one frame late, so delete it "
+                    "and name each file after the frame at which its flow starts"
+                )
+                logger.warning(text, self.forward[0])
 
 
 def find_flow_files(

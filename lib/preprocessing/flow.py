@@ -98,8 +98,8 @@ def check_flow_channels(extra: np.ndarray | None, shape: tuple[int, int]) -> np.
     if extra is None or extra.shape[2:] != (N_FLOW_CHANNELS,):
         found = "the image has none" if extra is None else f"`extra` has the shape {extra.shape}"
         raise InputError(
-            f"this model needs optical flow, but {found}; pass (dx, dy) as `flow`, or four channels "
-            "[fw_dy, fw_dx, bw_dy, bw_dx] as `extra`, (H, W, 4); for depth or other channels, use the "
-            "default model"
+            f"this model needs optical flow, but {found}; pass the adjacent frames as `neighbors`, (dx, dy) "
+            "as `flow`, or four channels [fw_dy, fw_dx, bw_dy, bw_dx] as `extra`, (H, W, 4); for depth or "
+            "other channels, use the default model"
         )
     return fit_flow(mark_unknown(extra), shape, name="`extra`")

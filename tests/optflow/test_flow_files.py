@@ -307,3 +307,31 @@ def test_training_skips_davis_videos_without_flow(tmp_path, caplog):
     assert ", ".join(videos[10:]) in caplog.text
     with pytest.raises(InputError, match=r"with estimate_optflow\.py$"):  # A score needs all videos.
         DAVISDataset(tmp_path, "val", optflow_folder=tmp_path)
+
+
+@pytest.mark.parametrize("suffix", [".flo", ".npy", ".png"])
+@pytest.mark.parametrize(
+    ("speeds", "is_repeated", "is_late"),
+    [
+        ((0, 1, 1), False, True),
+        ((0, 1, 1), True, False),
+        ((1, 1, 0), False, False),
+        ((0, 0, 0), False, False),
+    ],
+    ids=["padded first", "repeated frame", "padded last", "still"],
+)
+def test_a_first_file_of_zeros_is_a_warning(tmp_path, frames, caplog, suffix, speeds, is_repeated, is_late):
+    files = sorted((tmp_path / "clip").iterdir())
+    if is_repeated:
+        files[0].write_bytes(files[1].read_bytes())
+    for file, speed in zip(files, speeds, strict=True):
+        write_flow(tmp_path / "flow" / f"{file.stem}{suffix}", speed, -2 * speed)
+    settings = FlowSettings(paths=[tmp_path / "flow"], preset="")
+    stored = open_video_flow(settings, open_video(tmp_path / "clip"))
+    assert [stored.read_frame(idx)[0, 0, 0] for idx in range(3)] == list(speeds)
+    assert caplog.text.count("one frame late") == is_late
+    flows_of_images(files[1:], settings)
+    assert caplog.text.count("one frame late") == 2 * is_late
+    caplog.clear()
+    import_flow("flow")  # Without the frames, a repeated one cannot be recognized.
+    assert ("one frame late" in caplog.text) == (is_late or is_repeated)
