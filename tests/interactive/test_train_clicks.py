@@ -11,6 +11,7 @@ from PIL import Image
 
 import lib
 import train_clicks
+from gradients import check_streams
 from helpers import fails_with, write_davis_splits
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import load_click_network
@@ -86,6 +87,14 @@ def test_a_fine_tuned_network_starts_with_the_masks_of_its_teacher(argv):
     assert second > 1e-5
     regions = Segmenter.from_checkpoint()(make_scene().image_rgb, 20)
     assert np.mean(regions.selector(weights=weights).add((48, 42)) == regions.select([(48, 42)])) > 0.99
+
+
+@pytest.mark.slow
+def test_each_loss_term_reaches_the_network(argv, monkeypatch):
+    check = Mock(side_effect=check_streams)
+    monkeypatch.setattr("lib.training.clicks.run.train_on_streams", check)
+    train_clicks.main([*argv, "--n_scenes=6", f"--init_weights={CLICK_WEIGHTS}"])
+    check.assert_called_once()
 
 
 def test_validation_images_and_grabcut_are_not_trained_on(splits):

@@ -5,6 +5,7 @@ import re
 import shutil
 import signal
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import torch
 
 import lib
 import train_propagation
+from gradients import check_streams
 from helpers import fails_with, write_davis_splits
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.propagation import sweeps
@@ -59,6 +61,14 @@ def test_short_runs_work_and_improve_on_their_clip(examples, tmp_path):
         lib.train_propagator(examples, examples, tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
         scores.append(sweeps.validate(lib.load_propagator(tmp_path / f"{n_steps}.pth"), examples))
     assert scores[1] > scores[0] + 0.015
+
+
+@pytest.mark.slow
+def test_each_loss_term_reaches_the_network(examples, monkeypatch, tmp_path):
+    check = Mock(side_effect=check_streams)
+    monkeypatch.setattr(sweeps, "train_on_streams", check)
+    lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=1, seed=0)
+    check.assert_called_once()
 
 
 @pytest.mark.slow
