@@ -30,7 +30,7 @@ from benchmarks.benchmark_predecessor import load_predecessor
 from benchmarks.benchmark_propagation import boundary_measure, copy, region_similarity
 from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
-from benchmarks.tuned_slic import best_slic
+from benchmarks.tuned_slic import BEST_SETTINGS, best_slic
 from benchmarks.whole_videos import connect
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
@@ -76,7 +76,8 @@ def segment(model: Segmenter, sample: Sample, n_spixels: int) -> Superpixels:
 
 def match_count(sample: Sample, n_spixels: int, predecessor: Segmenter | None = None) -> np.ndarray:
     """Return the labels of SLIC or of the predecessor, with the request adjusted to give `n_spixels`."""
-    method = best_slic(n_spixels)
+    # SLIC was not tuned for the other numbers, so their stored rows have the settings of `--compare slic`.
+    method = best_slic(n_spixels) if n_spixels in BEST_SETTINGS else SLIC
     if predecessor is not None:
         method = replace(SLIC, label=lambda _, n_requested: segment(predecessor, sample, n_requested).labels)
     (labels,) = method.segment(SegmentedImage(sample.frame, sample.image_rgb, []), [Setting(n_spixels)])

@@ -31,5 +31,5 @@ def build_slic(settings: SLICSettings) -> FunctionMethod:
 
 
 def best_slic(n_spixels: int) -> FunctionMethod:
-    """Return SLIC as it was tuned on videos for this number of superpixels, or else as in `--compare`."""
-    return build_slic(BEST_SETTINGS[n_spixels]) if n_spixels in BEST_SETTINGS else SLIC
+    """Return SLIC as it was tuned on videos for this number of superpixels, a key of `BEST_SETTINGS`."""
+    return build_slic(BEST_SETTINGS[n_spixels])

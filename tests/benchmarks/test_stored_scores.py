@@ -88,9 +88,12 @@ def test_the_median_gain_and_the_titles_that_gain():
     assert f"| titles that gain | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
 
 
-@pytest.mark.parametrize("dataset", ["jhmdb", *BOTH])
-def test_the_measured_counts_of_slic(dataset):
-    coarse, fine = (
-        np.mean([*read_scores(dataset)[f"superpixels at {n}", "SLIC"].values()]) for n in (10, 50)
-    )
-    assert f"| {coarse:.1f} | {fine:.1f} |" in (REPO_ROOT / "benchmarks/README.md").read_text("utf-8")
+@pytest.mark.parametrize(
+    ("dataset", "title"), [("jhmdb", "J-HMDB"), ("segtrack", "SegTrack v2"), ("visal", "ViSal")]
+)
+def test_the_measured_counts_of_slic(dataset, title):
+    row = f"| Measured number on {title} |"
+    for n_spixels in (10, 50):
+        counts = read_scores(dataset)[f"superpixels at {n_spixels}", "SLIC"]
+        row += f" {np.mean(list(counts.values())):.1f} |"
+    assert row in (REPO_ROOT / "benchmarks/README.md").read_text("utf-8")
