@@ -71,8 +71,8 @@ def build_parser() -> argparse.ArgumentParser:
     )
     inputs = parser.add_argument_group("input")
     sources = inputs.add_mutually_exclusive_group(required=True)
-    davis = "read DAVIS 2016 or 2017 from the folder that contains DAVIS/; frames are resized to 854x480"
-    cli.add_shared(sources, "davis_root", help=davis)
+    davis = "read DAVIS 2016 or 2017 from the folder that contains JPEGImages/ or DAVIS/"
+    cli.add_shared(sources, "davis_root", help=f"{davis}; frames are resized to 854x480")
     sources.add_argument(
         "--frames",
         type=existing_dir,

@@ -39,7 +39,7 @@ def build_parser() -> cli.Parser:
         ("duts", "DUTS-TR", "DUTS-TR-Image/ and DUTS-TR-Mask/"),
         ("coco", "COCO MVal", "img/ and gt/"),
         ("bsds", "BSDS500", "BSDS500/"),
-        ("davis", "DAVIS 2016 or 2017", "DAVIS/"),
+        ("davis", "DAVIS 2016 or 2017", "JPEGImages/ or DAVIS/"),
     ):
         text = f"read {dataset} from the folder that contains {folders}"
         parser.add_argument(f"--{name}_root", type=existing_dir, required=True, metavar="DIR", help=text)

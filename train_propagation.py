@@ -24,8 +24,11 @@ CLIPS_PER_VALIDATION_CLIP = 12
 
 def build_parser() -> cli.Parser:
     parser = cli.Parser(__doc__, usage="--davis_root DIR --bsds_root DIR [options]", examples=EXAMPLES)
-    for name, dataset, folder in (("davis", "DAVIS 2016 or 2017", "DAVIS"), ("bsds", "BSDS500", "BSDS500")):
-        text = f"read {dataset} from the folder that contains {folder}/"
+    for name, dataset, folders in (
+        ("davis", "DAVIS 2016 or 2017", "JPEGImages/ or DAVIS/"),
+        ("bsds", "BSDS500", "BSDS500/"),
+    ):
+        text = f"read {dataset} from the folder that contains {folders}"
         parser.add_argument(f"--{name}_root", type=existing_dir, required=True, metavar="DIR", help=text)
     text = "generate this many training clips; each takes about 5 seconds and 15 MB of memory"
     parser.add_argument("--n_clips", type=positive_int, default=240, metavar="N", help=text)

@@ -24,7 +24,7 @@ from skimage.segmentation import flood, random_walker
 from benchmarks.frame_flow import estimate_frame_flow
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
-from lib.datasets.davis import read_split
+from lib.datasets.davis import find_davis, read_split
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
 from ssn_superpixels import Segmenter, Superpixels
 
@@ -157,7 +157,7 @@ def list_samples(args: argparse.Namespace) -> dict[str, tuple[Path, Path]]:
         if not images:
             raise ValueError(f"{args.images} contains no images")
         return {name: (image, masks[name]) for name, image in images.items()}
-    root = args.davis_root / "DAVIS"
+    root = find_davis(args.davis_root)
     videos = read_split(str(args.videos), parameter="videos") if args.videos else None
     samples = {}
     for folder in sorted(root.glob("Annotations/480p/*/")):
@@ -190,7 +190,7 @@ def build_parser() -> argparse.ArgumentParser:
         "--davis_root",
         "--davis2017_root",
         type=Path,
-        help="evaluate on DAVIS, from the folder that contains DAVIS/",
+        help="evaluate on DAVIS, from the folder that contains JPEGImages/ or DAVIS/",
     )
     parser.add_argument(
         "--masks", type=existing_dir, help="read the ground truth of --images from this folder"

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 
 from lib import cli
 from lib.cli.types import existing_dir
-from lib.datasets.davis import DAVISDataset
+from lib.datasets.davis import DAVISDataset, find_davis
 from lib.layer import SuperpixelLayer
 from lib.postprocessing.pooling import pool, unpool
 from lib.preprocessing.image import as_batch
@@ -276,7 +276,7 @@ def train_flow_layer(layer: SuperpixelLayer, train: DAVISDataset, n_steps: int) 
 
 def compare_flow(root: Path, n_steps: int) -> dict[str, dict[str, float]]:
     """Return the scores of the layers on DAVIS 2016, and those of the flow model after training."""
-    lists = root / "DAVIS" / "ImageSets" / "480p"
+    lists = find_davis(root) / "ImageSets" / "480p"
     train, val = (DAVISDataset(root, str(lists / name)) for name in ("train.txt", "val.txt"))
     chosen = [idx for idx, file in enumerate(val.image_files) if int(file.stem) in DAVIS_FRAMES]
     halved, whole = ([read_clip(val, idx, factor) for idx in chosen] for factor in (2, 1))

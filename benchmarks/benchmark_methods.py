@@ -28,6 +28,7 @@ from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import find_davis
 from lib.evaluation.methods import MOST_TRIES, N_TRIES, SEEDS, SLIC, FunctionMethod, Setting, check_ximgproc
 from lib.files.images import read_image
 from lib.metrics import score_label_maps
@@ -69,7 +70,7 @@ def build_parser() -> cli.Parser:
         "--davis_root",
         "--davis2017_root",
         type=Path,
-        help="time 8 frames of DAVIS, from the folder that contains DAVIS/",
+        help="time 8 frames of DAVIS, from the folder that contains JPEGImages/ or DAVIS/",
     )
     source.add_argument("--image", type=Path, nargs="+", help="time these images instead of DAVIS frames")
     parser.add_argument(
@@ -106,14 +107,14 @@ def main(argv: Sequence[str] | None = None) -> None:
     try:
         dataset = BSDSDataset(args.bsds_root, "test") if args.bsds_root else None
         if args.davis_root:
-            files = sorted(args.davis_root.glob("DAVIS/JPEGImages/480p/*/00012.jpg"))[:N_TIMED_IMAGES]
+            files = sorted(find_davis(args.davis_root).glob("JPEGImages/480p/*/00012.jpg"))[:N_TIMED_IMAGES]
         else:
             files = args.image or (dataset.image_files[:N_TIMED_IMAGES] if dataset else [])
         images = [read_image(file) for file in files]
     except (InputError, OSError) as error:
         parser.error(with_options(str(error)))
     if not images:
-        parser.error("no images to time; give --image, --bsds_root, or a --davis_root with DAVIS/")
+        parser.error("no images to time; give --image, --bsds_root, or a --davis_root with frames")
     methods = load_methods(args.methods, args.reduce)
     if not methods:
         parser.error("none of the --methods is installed")

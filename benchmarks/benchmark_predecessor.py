@@ -17,6 +17,7 @@ from lib import cli
 from lib.checkpoints.weights import load_model
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir, positive_int, weight_file
+from lib.datasets.davis import find_davis
 from lib.evaluation.tables import Row, group, mean, standard_error
 from lib.metrics import score_label_maps
 from lib.runtime.memory import keep_freed_memory
@@ -90,7 +91,7 @@ def build_parser() -> argparse.ArgumentParser:
     prog = "python -m benchmarks.benchmark_predecessor"
     parser = cli.Parser(__doc__, usage="FILE --davis_root DIR [options]", examples=EXAMPLES, prog=prog)
     parser.add_argument("weights", type=weight_file, metavar="FILE", help="load the other model from here")
-    text = "read DAVIS 2016 from the folder that contains DAVIS/"
+    text = "read DAVIS 2016 from the folder that contains JPEGImages/ or DAVIS/"
     parser.add_argument("--davis_root", type=existing_dir, required=True, help=text)
     text = "compare the models near these numbers of superpixels"
     parser.add_argument("--nspix", type=positive_int, nargs="+", default=[50, 200], help=text)
@@ -102,7 +103,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     args = build_parser().parse_args(argv)
     root = args.davis_root
     training = list(read_davis(root, REPO_ROOT / "trained_models/davis_train.txt", n_frames=1))
-    test = list(read_davis(root, root / "DAVIS/ImageSets/480p/val.txt"))
+    test = list(read_davis(root, find_davis(root) / "ImageSets/480p/val.txt"))
     for n_spixels in args.nspix:
         theirs, n_requested = tune(args.weights, training[::TUNING_STEP], n_spixels)
         scales, rows = theirs.scales, list(compare(theirs, test, n_requested))

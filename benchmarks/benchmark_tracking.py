@@ -90,7 +90,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, Scores]:
     )
     source = parser.add_mutually_exclusive_group(required=True)
     source.add_argument("--svxbench", type=existing_dir, help="folder svxbench/ of LIBSVX")
-    source.add_argument("--davis", type=existing_dir, help="folder DAVIS/ of DAVIS 2016")
+    source.add_argument("--davis", type=existing_dir, help="folder of DAVIS 2016")
     parser.add_argument(
         "--nspix", type=positive_int, nargs="+", default=[80], help="tracked superpixels per frame"
     )

@@ -34,7 +34,7 @@ from PIL import Image
 from scipy.io import loadmat
 
 from lib.cli.types import existing_dir
-from lib.datasets.davis import read_split
+from lib.datasets.davis import find_davis, read_split
 from lib.files.videos import open_video
 
 VOID_LABEL = 255
@@ -223,7 +223,7 @@ def _decode_gray_masks(*masks: Image.Image) -> np.ndarray:
 
 
 def _read_davis_list(source: Path, split: str, decode: Callable[[Image.Image], np.ndarray]) -> list[Video]:
-    videos = []
+    source, videos = find_davis(source), []
     for name in sorted(read_split(str(source / split))):
         frames, masks = (
             source.glob(f"{kind}/480p/{name}/*[0-9].*") for kind in ("JPEGImages", "Annotations")

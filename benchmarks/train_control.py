@@ -61,7 +61,9 @@ def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--davis_root", type=existing_dir, required=True, help="folder that contains DAVIS/")
+    parser.add_argument(
+        "--davis_root", type=existing_dir, required=True, help="folder that contains JPEGImages/ or DAVIS/"
+    )
     parser.add_argument("--davis_train_split", default="train", help="split, or list of training videos")
     parser.add_argument("--bsds_root", type=existing_dir, required=True, help="folder that contains BSDS500/")
     parser.add_argument("--out_dir", type=Path, required=True, help="folder for the log and the checkpoints")

@@ -36,6 +36,7 @@ from demo import make_cells
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
+from lib.datasets.davis import find_davis
 from lib.evaluation.methods import Setting
 from lib.files.images import read_image, resize_image
 from lib.files.videos import open_video
@@ -147,8 +148,8 @@ def find_frame(baseline: str, n_spixels: int, quantile: float) -> tuple[str, str
 
 def read_davis_frame(davis_root: Path, video: str, name: str) -> Sample:
     """Read a frame of DAVIS 2016 with its flow, its neighbors and its binary mask."""
-    files = sorted(davis_root.glob(f"DAVIS/JPEGImages/480p/{video}/*.jpg"))
-    is_object = read_gray(davis_root / f"DAVIS/Annotations/480p/{video}/{name}.png") > 0
+    files = sorted(find_davis(davis_root).glob(f"JPEGImages/480p/{video}/*.jpg"))
+    is_object = read_gray(find_davis(davis_root) / f"Annotations/480p/{video}/{name}.png") > 0
     return read_frame(video, files, int(name), is_object)
 
 
@@ -232,8 +233,8 @@ def make_video() -> None:
 
 def make_animation(davis_root: Path) -> None:
     """Make `video.webp`: a DAVIS 2017 video next to the overlays of its supervoxels and propagated masks."""
-    video = davis_root.resolve() / "DAVIS/JPEGImages/480p" / MEDIAN_VIDEO
-    first_mask = davis_root.resolve() / "DAVIS/Annotations/480p" / MEDIAN_VIDEO / "00000.png"
+    video = find_davis(davis_root.resolve()) / "JPEGImages/480p" / MEDIAN_VIDEO
+    first_mask = find_davis(davis_root.resolve()) / "Annotations/480p" / MEDIAN_VIDEO / "00000.png"
     sources = {
         "Input": video,
         f"{N_SUPERVOXELS} supervoxels": Path("supervoxels.mp4"),
@@ -436,7 +437,7 @@ def _save(figure: np.ndarray, name: str) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     for option, year in (("--davis_root", 2016), ("--davis2017_root", 2017)):
-        parser.add_argument(option, type=existing_dir, required=True, help=f"folder with DAVIS/ of {year}")
+        parser.add_argument(option, type=existing_dir, required=True, help=f"folder of DAVIS {year}")
     args = parser.parse_args()
     make_comparisons(args.davis_root)
     make_animation(args.davis2017_root)

@@ -139,7 +139,7 @@ class _Shared:
         metavar="LABEL",
     )
     davis_root = option(
-        "read DAVIS 2016 or 2017 from the folder that contains DAVIS/",
+        "read DAVIS 2016 or 2017 from the folder that contains JPEGImages/ or DAVIS/",
         aliases=["--davis2017_root"],
         type=existing_dir,
     )

@@ -43,6 +43,8 @@ class DAVISDataset(FileDataset):
         <davis_root>/DAVIS/JPEGImages/480p/<video>/00000.jpg
         <davis_root>/DAVIS/Annotations/480p/<video>/00000.png
 
+    `davis_root` may also be the folder DAVIS itself, under any name.
+
     `split` is "train" (45 videos), "val" (15), "test" (30), or a text file that names one video a line.
     "train" and "val" divide the official training list, and "test" is the official validation list. The lists
     in `ImageSets` of DAVIS 2016 can be given as text files. Only the first `max_frames` of a video are used.
@@ -77,11 +79,14 @@ class DAVISDataset(FileDataset):
         # These lengths count all frames, including those beyond `max_frames`.
         self.video_lengths = {video: len(frames) for video, frames in frames_of_videos.items()}
         self.image_files = [frame for frames in frames_of_videos.values() for frame in frames[:max_frames]]
-        mask_root = Path(davis_root, "DAVIS", "Annotations", self.image_files[0].parents[1].name)
+        folder, resolution = find_davis(davis_root), self.image_files[0].parents[1].name
+        mask_root = folder / "Annotations" / resolution
         self.label_files = [[mask_root / f"{self.name_of(frame)}.png"] for frame in self.image_files]
         missing = [file for (file,) in self.label_files if not file.is_file()]
         if missing:
             text = f"{davis_root}: {len(missing)} frames have no mask; the first missing file is {missing[0]}"
+            if (unsupervised := folder / "Annotations_unsupervised").is_dir():
+                text += f"; to use the masks in {unsupervised}, rename or link that folder to Annotations"
             raise InputError(text, parameter="davis_root")
         self.frame_shape = common_shape(self.image_files[0])
         if optflow_folder is not None:
@@ -111,6 +116,13 @@ class DAVISDataset(FileDataset):
         image_rgb = resize_image(read_image(image_file), self.frame_shape)
         mask = read_object_numbers(label_files[0], self.frame_shape)
         return SegmentedImage(self.name_of(image_file), image_rgb, [mask])
+
+
+def find_davis(davis_root: Path) -> Path:
+    """Return the folder that contains JPEGImages: DAVIS within the given folder, or else that folder."""
+    inner = Path(davis_root, "DAVIS")
+    is_given = Path(davis_root, "JPEGImages").is_dir() and not (inner / "JPEGImages").is_dir()
+    return Path(davis_root) if is_given else inner
 
 
 def common_shape(frame: Path) -> tuple[int, int]:
@@ -143,11 +155,11 @@ def find_frames(
 
     An error about a missing video says that it is `named_in` an option or a file.
     """
-    candidates = [Path(davis_root, "DAVIS", "JPEGImages", name) for name in _RESOLUTIONS]
+    candidates = [find_davis(davis_root) / "JPEGImages" / name for name in _RESOLUTIONS]
     frame_root = next(filter(Path.is_dir, candidates), None)
     if frame_root is None:
         advice = f"only the resolutions {', '.join(_RESOLUTIONS)} are supported"
-        advice = advice if candidates[0].parent.is_dir() else "give the folder that contains DAVIS"
+        advice = advice if candidates[0].parent.is_dir() else "give the folder that contains JPEGImages"
         raise InputError(f"{davis_root}: no folder {candidates[0]}; {advice}", parameter="davis_root")
     if frame_root != candidates[0]:
         log_once(
@@ -157,7 +169,7 @@ def find_frames(
         videos = [folder.name for folder in list_folders(frame_root)]
     missing = [video for video in videos if not list_visible(frame_root / video, "*.jpg")]
     if missing:
-        val_list = Path(davis_root, "DAVIS", "ImageSets", "480p", "val.txt")
+        val_list = find_davis(davis_root) / "ImageSets/480p/val.txt"
         advice = f"; for DAVIS 2016, give a list such as {val_list}" if val_list.is_file() else ""
         raise InputError(
             f"{named_in} names videos without *.jpg in {frame_root}: {', '.join(missing)}{advice}"
@@ -178,8 +190,8 @@ def read_split(split: str, *, parameter: str = "davis_split", root: Path | None 
         raise InputError(text, parameter=parameter) from error
     if not videos:
         raise InputError(f"{split} lists no videos; write one name per line", parameter=parameter)
-    if root and split in SPLITS and not Path(root, "DAVIS/ImageSets/2017").exists():
-        lists = list_visible(Path(root, "DAVIS/ImageSets/480p"), "*.txt")
+    if root and split in SPLITS and not (find_davis(root) / "ImageSets/2017").exists():
+        lists = list_visible(find_davis(root) / "ImageSets/480p", "*.txt")
         known = {video for each in lists for video in read_split(str(each), parameter=parameter)}
         return [video for video in videos if video in known] or videos
     return videos
@@ -202,7 +214,7 @@ def _videos_with_flow(
     """Skip training videos without flow: vvarga90/ssn-pytorch-optflow needs flow for only 45 of the 60."""
     found = [video for video in videos if any(folder.glob(archive_name(method or "*", video)))]
     skipped = [
-        each for each in videos if each not in found and any(Path(root).glob(f"DAVIS/JPEGImages/*/{each}"))
+        each for each in videos if each not in found and any(find_davis(root).glob(f"JPEGImages/*/{each}"))
     ]
     if found and skipped:
         text = "skipped the videos of the %s split that have no flow in %s: %s; estimate_optflow.py adds it"
