@@ -34,18 +34,20 @@ def warn_without_recipe(
     if args.recipe or args.checkpoint:
         return
     if args.data_root:
-        recipe, purpose = "adapt", "adapts the pretrained model to your images in a few minutes"
+        recipe, purpose = "adapt", "adapt the pretrained model to your images in a few minutes"
     elif "train_iter" in args.given:
         return
     else:
-        recipe, purpose = "cpu" if device.type == "cpu" else "gpu", "needs about an hour on a CPU, not weeks"
+        recipe = "cpu" if device.type == "cpu" else "gpu"
+        purpose = "train a model like the pretrained one in a small fraction of the time"
     # This run is about to occupy its folder, so the command names another one.
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--out_dir")
     _, options = parser.parse_known_args(sys.argv[1:] if argv is None else argv)
     command = _format_command(script, [*options, "--recipe", recipe, "--out_dir", f"{args.out_dir}_{recipe}"])
-    n_steps = f"{args.train_iter:,}"
-    logger.warning("without a recipe, this run takes %s steps; a recipe %s: %s", n_steps, purpose, command)
+    duration = "" if "train_iter" in args.given else ", which is days or weeks on a CPU"
+    text = "without a recipe, this run takes %s steps%s; to %s, give --recipe %s: %s"
+    logger.warning(text, f"{args.train_iter:,}", duration, purpose, recipe, command)
 
 
 def log_advice(args: argparse.Namespace, training: lib.Training) -> None:

@@ -249,7 +249,7 @@ def test_a_depth_model_is_fine_tuned(capsys):
             "takes optical flow as input, but the run trains on the scalar",
         ),
     ]:
-        assert re.search(message, fails_with(training.main, argv, capsys))
+        assert re.search(message, fails_with(training.main, [*argv, "--out_dir=unused"], capsys))
 
 
 @pytest.mark.slow

@@ -74,7 +74,12 @@ def test_a_mask_that_joins_two_objects_does_not_teach_that_they_have_no_boundary
 
 def test_the_lowest_label_of_a_crop_without_background_still_moves():
     scene = make_scene("flow")
-    crop = build_crops(scene._replace(annotations=[2 - scene.annotations[0]]))[0]
+    frames = [scene, scene._replace(annotations=[2 - scene.annotations[0]]), scene]
+    model, scales, *_ = lib.load_model("fast_flow")
+    crops = FusionCrops(frames, Recipe(batch_size=1), model=model, scales=scales, still_images=())
+    # Only in the second frame, the lowest label is the disk, which is smaller than its surroundings.
+    drawn = (crops[idx] for idx in range(16))
+    crop = next(each for each in drawn if (each["gt_labels"] == 0).sum() < (each["gt_labels"] == 1).sum())
     on_disk = crop["gt_labels"] == 0
     target, flow = crop["motion"][:, on_disk].mean(dim=1), crop["descriptors"][-6:-4, on_disk].mean(dim=1)
     assert target.norm() > 0.3
