@@ -20,9 +20,20 @@ class Keyframes:
     # The fraction of each region that has each label, (R, C). Pixels without an annotation have no label.
     given: Mapping[int, csr_array]
     # Where objects have left on their way to each keyframe. Similar objects elsewhere do not replace them.
-    exits: dict[int, list[Tensor]] = field(default_factory=dict)
+    # Each sweep that arrives adds the results of `Memory.find_exits` and of `ExitRule.positions`.
+    exits: dict[int, list[tuple[Tensor, np.ndarray]]] = field(default_factory=dict)
     # True for the labels of one keyframe that end at an adjacent one, (C,), by the indices of both.
     erased: dict[tuple[int, int], np.ndarray] = field(default_factory=dict)
+    # True for the labels of further keyframes ahead, which are not among the `given` ones, (C,).
+    is_ahead: np.ndarray | bool = False
+
+    def expect(self, idx: int, last: int) -> np.ndarray:
+        """Return True for the labels that a keyframe beyond `idx` shows, in the direction of `last`, (C,)."""
+        is_expected = np.full(self.given[idx].shape[1], self.is_ahead)
+        for other, fractions in self.given.items():
+            if (other - idx) * (last - idx) > 0:
+                is_expected[fractions.nonzero()[1]] = True
+        return is_expected
 
     def recall(self, first: int, last: int) -> dict[int, csr_array]:
         """Return the keyframes without the objects that end on their way to the frames `first` to `last`."""

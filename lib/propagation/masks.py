@@ -77,8 +77,9 @@ class Propagation:
 
     def _carry_objects(self, keys: Sequence[int], pictures: Mapping[int, Picture]) -> None:
         """Add the objects of each keyframe to the following ones, also if some of these hide them."""
-        passed, is_known = {}, np.zeros_like(self._is_object)
-        for source, target in pairwise(keys):
+        passed, is_known, views = {}, np.zeros_like(self._is_object), Keyframes({})
+        is_shown = np.array([np.isin(self._values, self._masks[idx]) for idx in keys])
+        for n_passed, (source, target) in enumerate(pairwise(keys), 1):
             fractions = self._measure(source)
             passed[source] = csr_array(fractions * self._is_object)  # Its background may hold later objects.
             is_known |= passed[source].sum(axis=0) > 0
@@ -86,8 +87,9 @@ class Propagation:
             if not missing.size:
                 continue
             given = {idx: passed[idx] for idx in self._sweeper.find_views([source], passed)}
-            views = Keyframes(given | {source: fractions})
-            *_, arrived = self._sweeper.sweep(self._sweeper.start(source, views), target, views)
+            is_ahead = is_shown[n_passed:].any(axis=0)
+            views = Keyframes(given | {source: fractions}, views.exits, is_ahead=is_ahead)
+            *_, arrived = self._sweeper.reach(self._sweeper.start(source, views), target, views)
             carried, _ = self._paint(target, [arrived], pictures[target])
             if target in self._corrected:  # The user has erased the missing objects that are visible.
                 is_known &= ~np.isin(self._values, np.intersect1d(carried, missing))
@@ -158,9 +160,8 @@ class Propagation:
         sweeper, keyframes = self._sweeper, Keyframes(given)
 
         def reach(key: Estimate, idx: int) -> list[Estimate]:
-            (*between, arrived), exits = sweeper.reach(key, idx, keyframes)
+            *between, arrived = sweeper.reach(key, idx, keyframes)
             target = sweeper.start(idx, keyframes, arrived)
-            keyframes.exits.setdefault(idx, []).append(exits)
             keyframes.erased[key.key_idx, idx] = self._find_erased(key, arrived, target)
             return [*between, target]
 

@@ -12,6 +12,7 @@ import torch
 from scipy.ndimage import uniform_filter
 from scipy.sparse import csr_array
 
+from lib.propagation.exits import ExitRule
 from lib.propagation.keyframes import Keyframes
 from lib.propagation.memory import Memory
 from lib.propagation.propagator import Propagator
@@ -78,17 +79,22 @@ class Sweeper:
         """Yield the estimates of the frames after or before a keyframe, up to the frame `last`."""
         if last != key.key_idx:
             memory = self._remember(key.key_idx, key.probabilities.toarray(), last, keyframes)
-            yield from self._carry(key, last, memory)
+            yield from self._carry(key, last, memory, self._watch_exits(key.key_idx, last, keyframes))
 
-    def reach(self, key: Estimate, last: int, keyframes: Keyframes) -> tuple[list[Estimate], torch.Tensor]:
-        """Return the estimates of a `sweep` to another keyframe, and where objects have left the frame."""
+    def reach(self, key: Estimate, last: int, keyframes: Keyframes) -> list[Estimate]:
+        """Return the estimates of a `sweep` to another keyframe, and add its exits to `keyframes`."""
         memory = self._remember(key.key_idx, key.probabilities.toarray(), last, keyframes)
-        return list(self._carry(key, last, memory)), memory.find_exits()
+        rule = self._watch_exits(key.key_idx, last, keyframes)
+        estimates = list(self._carry(key, last, memory, rule))
+        keyframes.exits.setdefault(last, []).append((memory.find_exits(), rule.positions))
+        return estimates
 
-    def _carry(self, key: Estimate, last: int, memory: Memory) -> Iterator[Estimate]:
+    def _carry(self, key: Estimate, last: int, memory: Memory, rule: ExitRule) -> Iterator[Estimate]:
         keyframe, direction = self._frames[key.key_idx], 1 if last > key.key_idx else -1
         estimate, at_key = key, key.probabilities.toarray()
         probabilities, previous = at_key, self._regions(key.key_idx, direction)
+        # The first frame of a shot has no incoming flow.
+        rule.observe(previous._replace(incoming=previous.outgoing), at_key)
         for before, idx in pairwise(range(key.key_idx, last + direction, direction)):
             stop_flag.raise_if_set()
             if self._frames[max(before, idx)].is_repeat:
@@ -96,6 +102,7 @@ class Sweeper:
                 continue
             frame, regions = self._frames[idx], self._regions(idx, direction)
             probabilities = self._step(regions, previous, self._links(before, idx), probabilities, memory)
+            probabilities = rule.apply(regions, probabilities)
             is_still = _find_still(keyframe, frame, estimate.is_still.take(self._frames[before].graph.leaves))
             if is_still.any():
                 shape = len(frame), len(keyframe)
@@ -103,6 +110,7 @@ class Sweeper:
                 probabilities[is_still] = average_features(overlaps, at_key)[is_still]
             with network_inference():
                 memory.add(regions, to_tensor(probabilities))
+            rule.observe(regions, probabilities)
             estimate, previous = Estimate(key.key_idx, csr_array(probabilities), is_still), regions
             yield estimate
 
@@ -132,7 +140,7 @@ class Sweeper:
         direction = 1 if last >= idx else -1
         labeled = [(self._regions(key, direction), to_tensor(each)) for key, each in chosen.items()]
         memory = Memory(labeled, self._is_background)
-        for exits in keyframes.exits.get(idx, ()):
+        for exits, _ in keyframes.exits.get(idx, ()):
             memory.recall_exits(exits)
         # The network hesitates to revive an object that no recent frame shows. However, a complete mask ahead
         # that lacks a current object may show it under another label, which must not take over early.
@@ -143,6 +151,13 @@ class Sweeper:
             if self._recalls_hidden or is_behind or shows_all:
                 memory.keep(regions, fractions)
         return memory
+
+    def _watch_exits(self, idx: int, last: int, keyframes: Keyframes) -> ExitRule:
+        """Return the rule for a sweep from a keyframe to `last`, with the objects that have already left."""
+        rule = ExitRule(self._is_background.numpy(), keyframes.expect(idx, last))
+        for _, positions in keyframes.exits.get(idx, ()):
+            rule.recall(positions)
+        return rule
 
     def _regions(self, idx: int, direction: int) -> Regions:
         regions = Regions.from_frame(self._frames[idx], self._n_embedding)
