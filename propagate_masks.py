@@ -1,4 +1,4 @@
-"""Propagate the masks of one or more annotated frames to all frames of a video.
+"""Propagate the masks of annotated frames to all frames of a video, or find its moving objects.
 
 The masks follow the objects forward and backward in time. For several similar objects, or for static classes,
 annotate about every 20th frame.
@@ -6,14 +6,18 @@ annotate about every 20th frame.
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
 import lib
 from lib import cli
-from lib.cli.types import FLAG, existing_dir
+from lib.cli.types import FLAG, existing_dir, positive_int
+
+ALL_OBJECTS = 0  # the value of --moving_objects without a number
 
 EXAMPLES = (
+    "python %(prog)s clip.mp4 --moving_objects --out_dir moving",
     "python %(prog)s clip.mp4 --labels 00000.png --out_dir propagated",
     "python %(prog)s clip.mp4 --labels annotations --corrections corrected",
     "python %(prog)s clip.mp4 --labels annotations --partial_masks",
@@ -22,13 +26,21 @@ EXAMPLES = (
 
 
 def build_parser() -> cli.Parser:
-    parser = cli.Parser(__doc__, usage="VIDEO --labels PATH [options]", examples=EXAMPLES)
+    usage = "VIDEO (--labels PATH | --moving_objects [N]) [options]"
+    parser = cli.Parser(__doc__, usage=usage, examples=EXAMPLES)
     parser.add_argument("video", type=Path, metavar="VIDEO", help="read this video file or folder of frames")
     text = (
         "read the annotations from a mask, a folder, a path with {name}, or the file of an annotation tool; "
         "name each mask like its frame, such as 00000.png for the first frame of a video file"
     )
-    cli.add_shared(parser, "labels", required=True, help=text)
+    cli.add_shared(parser, "labels", help=text)
+    text = (
+        "find the moving objects instead of reading --labels; with a number, keep only the N most certain "
+        "objects of each shot"
+    )
+    parser.add_argument(
+        "--moving_objects", type=positive_int, nargs="?", const=ALL_OBJECTS, metavar="N", help=text
+    )
     text = (
         "read edited outputs from this folder, each of which replaces all annotations of its frame; with "
         "this option, even without a folder, no file of --labels replaces another"
@@ -52,10 +64,34 @@ def build_parser() -> cli.Parser:
     return parser
 
 
+def parse_args(argv: Sequence[str] | None) -> Namespace:
+    """Parse the command line, which must give exactly one source of the objects."""
+    parser = build_parser()
+    args = parser.parse_args(argv)
+    if args.moving_objects is None:
+        if not args.labels:
+            parser.error("give the annotations as --labels, or use --moving_objects, which needs none")
+        return args
+    for name in ("labels", "corrections", "ignore_label", "partial_masks"):
+        if getattr(args, name) != parser.get_default(name):
+            advice = "to correct its masks, give some of them as --labels in a second run"
+            parser.error(f"--moving_objects cannot be combined with --{name}; {advice}")
+    return args
+
+
 def main(argv: Sequence[str] | None = None) -> list[Path]:
     """Write the masks and the overlay, and return the mask file of each frame."""
-    args = build_parser().parse_args(argv)
+    args = parse_args(argv)
     segmenter = lib.Segmenter.from_checkpoint(args.comp_model_weights, device=lib.resolve_device(args.device))
+    if args.moving_objects is not None:
+        return lib.write_moving_objects(
+            segmenter,
+            args.video,
+            args.out_dir,
+            None if args.moving_objects == ALL_OBJECTS else args.moving_objects,
+            single_shot=args.single_shot,
+            propagation_weights=args.propagation_weights,
+        )
     return lib.propagate_masks(
         segmenter,
         args.video,

@@ -22,7 +22,7 @@ from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
 
-_N_PALETTE_COLORS = 256
+N_PALETTE_COLORS = 256
 _N_LOGGED_FRAMES = 20
 
 
@@ -133,7 +133,7 @@ def _choose_format(masks: dict[int, np.ndarray], objects: Objects, fill: int) ->
         table = [colors.get(label, (0, 0, 0)) for label in range(max(colors) + 1)]
         return AnnotatedFrames(masks, "RGB", len(table), np.array([*table, to_rgb(fill)]).astype(np.uint8))
     highest = max(fill, *(mask.max() for mask in masks.values()))
-    if highest >= _N_PALETTE_COLORS:
+    if highest >= N_PALETTE_COLORS:
         return AnnotatedFrames(masks, "I;16", fill)
     if objects.mode == "1" and highest <= 1:
         return AnnotatedFrames(masks, "1", fill)

@@ -1,23 +1,30 @@
-"""Propagate the annotations of a video, and write a mask for each frame and an overlay video."""
+"""Write a mask for each frame of a video and an overlay, for its annotated or its moving objects."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from pathlib import Path
 
+import numpy as np
 from PIL import Image
 from tqdm import tqdm
 
 from lib.datasets.constraints import find_corrections, find_frame_labels
 from lib.datasets.folder import without_placeholders
+from lib.discovery.motion import check_motion_channels
 from lib.files.atomic import atomic_path, check_distinct, name_failed_write, own_folder, prepare_out_dir
 from lib.files.marks import PROPAGATED, is_propagated, mark_mask
-from lib.files.videos import NEEDS_AV, open_video
+from lib.files.videos import NEEDS_AV, Video, open_video
 from lib.outputs.drawing import draw_masks
 from lib.outputs.video_writing import write_video
 from lib.pairing.listing import list_visible
 from lib.pairing.sequences import name_frames
-from lib.propagation.keyframe_files import read_keyframes, reject_missing_frames
+from lib.propagation.keyframe_files import (
+    N_PALETTE_COLORS,
+    AnnotatedFrames,
+    read_keyframes,
+    reject_missing_frames,
+)
 from lib.propagation.masks import check_masks
 from lib.propagation.propagator import load_propagator
 from lib.runtime.defaults import VOID
@@ -69,9 +76,7 @@ def propagate_masks(
             corrections=None if corrections is None else edited,
         )
         check_masks(keyframes.masks, (len(video), *shape), VOID)
-        files = [out_dir / "masks" / f"{frame.stem}.png" for frame in frames]
-        overlay = out_dir / "overlay.mp4"
-        _check_outputs(files, overlay, [path, *frames], [*annotations, *edited.values()])
+        files, overlay = _name_outputs(out_dir, path, frames, [*annotations, *edited.values()])
     if not any(mask.max() > 0 for mask in keyframes.masks.values()):
         logger.warning("the annotations contain no object, so all masks will be empty")
     elif (
@@ -82,27 +87,47 @@ def propagate_masks(
         logger.warning("every frame is annotated; keep only the masks that you want to propagate")
 
     with own_folder(out_dir):
+        flow = default_flow(segmenter)
         graph = LinkedVideo(
-            segmenter,
-            video,
-            FrameFiles(),
-            default_flow(segmenter),
-            propagator=propagator,
-            single_shot=single_shot,
+            segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
-        prepare_out_dir(files[0].parent)
-        with name_failed_write(out_dir):  # An interrupted run must not leave the results of two runs.
-            for file in chain([overlay], filter(is_propagated, files)):
-                file.unlink(missing_ok=True)
         results = graph.iter_masks(keyframes.masks, VOID, partial=partial, corrected=edited)
-        progress = tqdm(results, "propagating", len(video), unit="frame", disable=hides_progress())
-        with write_video(overlay, shape, video) as append:
-            for file, (image_rgb, mask) in zip(files, progress, strict=True):
-                write_mask(keyframes.to_image(mask), file)
-                with name_failed_write(overlay):
-                    append(draw_masks(image_rgb, mask))
-                stop_flag.raise_if_set()
+        _write_outputs(_show_progress("propagating", results, len(video)), keyframes, video, files, overlay)
     counts = f"{count_text(len(video), 'frame')}, {len(keyframes.masks)} of them annotated"
+    logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
+    return files
+
+
+def write_moving_objects(
+    segmenter: Segmenter,
+    path: Path,
+    out_dir: Path,
+    max_objects: int | None,
+    *,
+    single_shot: bool = False,
+    propagation_weights: Path | None = None,
+) -> list[Path]:
+    """Write the outputs of `propagate_masks` for `VideoGraph.moving_objects`, and return the mask files."""
+    need("av", NEEDS_AV)
+    check_motion_channels(segmenter.model.n_motion_features)
+    with preparing_run():
+        video, propagator = open_video(path), load_propagator(propagation_weights)
+        frames = video.files or name_frames(path, len(video))
+        files, overlay = _name_outputs(out_dir, path, frames, annotations=[])
+
+    with own_folder(out_dir):
+        flow = default_flow(segmenter)
+        graph = LinkedVideo(
+            segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
+        )
+        objects = graph.find_objects(max_objects, _show_progress)
+        for label, each in enumerate(objects, 1):
+            first, last, key = (frames[idx].stem for idx in (min(each.track), max(each.track), each.key_idx))
+            logger.info("object %d: frames %s to %s, found in frame %s", label, first, last, key)
+        stored = AnnotatedFrames({}, "P" if len(objects) < N_PALETTE_COLORS else "I;16", fill=0)
+        results = _show_progress("writing the masks", graph.iter_objects(objects), len(video))
+        _write_outputs(results, stored, video, files, overlay)
+    counts = f"{count_text(len(video), 'frame')}, {count_text(len(objects), 'moving object')}"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
     return files
 
@@ -118,10 +143,39 @@ def write_mask(image: Image.Image, file: Path) -> None:
         image.save(temporary, "PNG", pnginfo=mark_mask(image, PROPAGATED))
 
 
-def _check_outputs(
-    masks: Sequence[Path], overlay: Path, video: Sequence[Path], annotations: Sequence[Path]
+def _show_progress(stage: str, items: Iterable, n_items: int) -> Iterable:
+    return tqdm(items, stage, n_items, disable=hides_progress())
+
+
+def _write_outputs(
+    results: Iterable[tuple[np.ndarray, np.ndarray]],
+    stored: AnnotatedFrames,
+    video: Video,
+    files: Sequence[Path],
+    overlay: Path,
 ) -> None:
-    """Raise an InputError if an output would replace an input, or a mask that somebody has made or edited."""
+    """Write pairs of a frame and its mask, the masks in the format of `stored`."""
+    prepare_out_dir(files[0].parent)
+    with name_failed_write(overlay.parent):  # An interrupted run must not leave the results of two runs.
+        for file in chain([overlay], filter(is_propagated, files)):
+            file.unlink(missing_ok=True)
+    with write_video(overlay, next(video.read_raw()).shape, video) as append:
+        for file, (image_rgb, mask) in zip(files, results, strict=True):
+            write_mask(stored.to_image(mask), file)
+            with name_failed_write(overlay):
+                append(draw_masks(image_rgb, mask))
+            stop_flag.raise_if_set()
+
+
+def _name_outputs(
+    out_dir: Path, path: Path, frames: Sequence[Path], annotations: Sequence[Path]
+) -> tuple[list[Path], Path]:
+    """Return the mask files and the overlay of a video.
+
+    Raises `InputError` if an output would replace an input, or a mask that somebody has made or edited.
+    """
+    masks, overlay = [out_dir / "masks" / f"{frame.stem}.png" for frame in frames], out_dir / "overlay.mp4"
+    video = [path, *frames]
     inputs = [*((file, "the video") for file in video), *((file, "an annotation") for file in annotations)]
     check_distinct(inputs, [(file, f"the output {file.name} in `out_dir`") for file in (*masks, overlay)])
     for file in masks:
@@ -130,3 +184,4 @@ def _check_outputs(
             raise InputError(f"{file} may be an annotation, and would be overwritten; {advice}")
     if others := set(list_visible(masks[0].parent, "*.png")) - set(masks):
         logger.warning("%s belongs to no frame of this video; such files are kept", min(others))
+    return masks, overlay

@@ -100,6 +100,10 @@ class FrameRegions:
             return np.zeros((len(self), n_channels), np.float32)
         return self.graph.embedding.astype(np.float32)
 
+    def average(self, values: np.ndarray, mask: np.ndarray) -> np.ndarray:
+        """Average the values (R, ...) of the regions over the pixels of those in a mask (R,)."""
+        return np.average(values[mask], axis=0, weights=self.graph.sizes[mask])
+
     def overlaps(self, labels: np.ndarray, previous_labels: np.ndarray, *, checked: bool = True) -> csr_array:
         """Count the pixels of each label of this frame that come from each label of the previous frame.
 
@@ -117,17 +121,20 @@ class FrameRegions:
         origins = np.frombuffer(zlib.decompress(self.origins), np.int32).reshape(2, -1).cumsum(axis=1)
         return np.append(previous_labels, previous_labels.dtype.type(OUTSIDE)).take(origins)
 
+    def unpack_graph(self) -> RegionGraph:
+        """Return the graph with the data types of a single image."""
+        return self.graph._replace(leaves=self.graph.leaves.astype(np.int32), contours=self._contours())
+
     def smooth(self, labels: np.ndarray) -> np.ndarray:
         """Return the label map (h, w) for the labels (R,) of the regions, after boundary refinement.
 
         The mean features of a region stand in for the features of its pixels.
         """
-        leaves = self.graph.leaves.astype(np.int32)
-        if self.graph.contours is None:
-            return labels[leaves]
-        pieces = label_of_regions(leaves, find_components(labels[leaves]).leaves)
-        features = self.graph.means.take(leaves, axis=0)
-        graph = self.graph._replace(leaves=leaves, features=features, contours=self._contours())
+        graph = self.unpack_graph()
+        if graph.contours is None:
+            return labels[graph.leaves]
+        pieces = label_of_regions(graph.leaves, find_components(labels[graph.leaves]).leaves)
+        graph = graph._replace(features=graph.means.take(graph.leaves, axis=0))
         return labels[settle_borders(graph, pieces, graph.columns.position)]
 
     def upsample(self, labels: np.ndarray, picture: Picture) -> np.ndarray:

@@ -1,0 +1,1 @@
+"""Find the moving objects of a video without an annotation."""

@@ -1,0 +1,126 @@
+"""Find the moving objects of a video: click on what moves, follow the best proposals, and rate the tracks."""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from lib.discovery.motion import measure_motion, resembles_parallax
+from lib.discovery.proposals import Proposal, iou, measure_outline, propose_objects, rank_seeds
+from lib.discovery.tracks import Track, follow_proposal
+from lib.propagation.propagator import Propagator
+from lib.runtime.signals import stop_flag
+from lib.video.regions import FrameRegions, find_shots
+
+logger = logging.getLogger(__name__)
+
+StageProgress = Callable[[str, Iterable, int], Iterable]  # It wraps a loop, given its name and its length.
+
+_CLICK_INTERVAL = 2  # frames; a longer one misses objects that pass quickly
+_OUTLINE_EXPONENT = 2  # Spray, smoke and ground have weaker outlines than objects, but only slightly.
+_EVIDENCE_EXPONENT = 0.2
+_MIN_QUALITY = 0.4  # A track of this quality is an object, unless parallax explains its motion.
+_NEAR_BEST = 0.9  # So is any track with this fraction of the highest certainty in its shot.
+
+
+class MovingObject(NamedTuple):
+    """An object, or a candidate for one."""
+
+    key_idx: int  # the frame from which its mask was propagated
+    track: Track
+    quality: float  # how well the proposals agree with the track, and how strong its outline is; at most 1
+    certainty: float  # the quality, lowered for an object that moves in few frames
+
+
+def find_moving_objects(
+    network: Propagator, frames: Sequence[FrameRegions], max_objects: int | None, progress: StageProgress
+) -> list[MovingObject]:
+    """Return the objects of all shots, the most certain one first. Their masks do not overlap."""
+    objects = []
+    for shot in find_shots(frames):
+        starts = [idx for idx in shot if not frames[idx].is_repeat]
+        ends = [*starts[1:], shot.stop]
+        for found in _search_shot(network, [frames[idx] for idx in starts], progress)[:max_objects]:
+            track = {idx: mask for own, mask in found.track.items() for idx in range(starts[own], ends[own])}
+            objects.append(found._replace(key_idx=starts[found.key_idx], track=track))
+    if not objects:
+        logger.warning("no moving object was found, so all masks are empty")
+    return sorted(objects, key=lambda each: -each.certainty)
+
+
+def label_regions(frames: Sequence[FrameRegions], objects: Sequence[MovingObject]) -> list[np.ndarray]:
+    """Return the labels (R,) of the regions of each frame. The objects are numbered from 1."""
+    labels = [np.zeros(len(frame), np.int32) for frame in frames]
+    for label, each in enumerate(objects, 1):
+        for idx, mask in each.track.items():
+            labels[idx][mask] = label
+    return labels
+
+
+def _search_shot(
+    network: Propagator, frames: Sequence[FrameRegions], progress: StageProgress
+) -> list[MovingObject]:
+    """Return the objects of a shot without repeated frames, the most certain one first."""
+    motion, proposals = measure_motion(frames), {}
+    clicked = range(min(1, len(frames) - 1), len(frames), _CLICK_INTERVAL)
+    for idx in progress("proposing objects", clicked, len(clicked)):
+        stop_flag.raise_if_set()
+        proposals[idx] = list(propose_objects(idx, frames[idx], motion[idx]))
+
+    seeds, candidates = rank_seeds(frames, proposals), []
+    is_covered = [np.zeros(len(frame), bool) for frame in frames]
+    for seed in progress("following the proposals", seeds, len(seeds)):
+        if frames[seed.frame_idx].average(is_covered[seed.frame_idx], seed.mask) < 1 / 2:
+            track = follow_proposal(network, frames, seed)
+            candidates.append(_rate_track(seed.frame_idx, track, frames, motion, proposals))
+            for idx, mask in track.items():
+                is_covered[idx] |= mask
+    return sorted(_select_objects(candidates, frames, motion, proposals), key=lambda each: -each.certainty)
+
+
+def _select_objects(
+    candidates: Sequence[MovingObject],
+    frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
+    proposals: Mapping[int, list[Proposal]],
+) -> Iterator[MovingObject]:
+    """Yield the candidates that are still convincing without the regions of more certain objects."""
+    ranked = sorted(candidates, key=lambda each: -each.certainty)
+    is_free = [np.ones(len(frame), bool) for frame in frames]
+    for candidate in ranked:
+        track = {
+            idx: mask & is_free[idx]
+            for idx, mask in candidate.track.items()
+            if frames[idx].average(is_free[idx], mask) > 1 / 4
+        }
+        if candidate.key_idx not in track:
+            continue
+        rated = _rate_track(candidate.key_idx, track, frames, motion, proposals)
+        is_near_best = rated.certainty >= _NEAR_BEST * ranked[0].certainty
+        if is_near_best or (rated.quality >= _MIN_QUALITY and not resembles_parallax(track, frames, motion)):
+            for idx, mask in track.items():
+                is_free[idx] &= ~mask
+            yield rated
+
+
+def _rate_track(
+    key_idx: int,
+    track: Track,
+    frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
+    proposals: Mapping[int, list[Proposal]],
+) -> MovingObject:
+    """Compare a track with the proposals. The frames in which its object rests hardly count."""
+    rows = []
+    for idx in filter(proposals.__contains__, track):
+        frame, mask = frames[idx], track[idx]
+        agreement = max((iou(frame, mask, each.mask) for each in proposals[idx]), default=0)
+        area = np.average(mask, weights=frame.graph.sizes)
+        rows.append([agreement, *measure_outline(frame, mask), frame.average(motion[idx], mask), area])
+    agreements, strengths, inside, moving, areas = np.array(rows).T
+    qualities = agreements * strengths**_OUTLINE_EXPONENT * inside * moving
+    quality = float(np.average(qualities, weights=moving**2 * np.sqrt(areas)))
+    return MovingObject(
+        key_idx, track, quality, quality * float(moving @ np.sqrt(areas)) ** _EVIDENCE_EXPONENT
+    )

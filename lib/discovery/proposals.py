@@ -1,0 +1,85 @@
+"""Propose objects in single frames by automatic clicks. A mask is a Boolean for each of the R regions."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+from scipy.ndimage import distance_transform_edt
+
+from lib.interactive.selector import ClickedImage, create_selector
+from lib.video.regions import FrameRegions
+
+_MAX_CLICKS = 8  # per frame
+_MIN_MOTION = 0.4  # Only regions that move with this probability are clicked.
+_MIN_DEPTH = 1.5  # pixels from a click to the edge of its moving area; thinner areas are noise of the flow
+_MIN_SEED_SCORE = 0.25
+_AREA_EXPONENT = 0.2  # Among similar proposals, a whole object comes before its parts.
+
+
+class Proposal(NamedTuple):
+    """The answer of the click network to one click."""
+
+    frame_idx: int
+    mask: np.ndarray
+    quality: float  # the mean probability of motion, times the mean strength of the outline
+
+
+def propose_objects(frame_idx: int, frame: FrameRegions, motion: np.ndarray) -> Iterator[Proposal]:
+    """Click into the middle of each moving area. The click network adds the still parts of its object."""
+    graph = frame.unpack_graph()
+    image, leaves, is_left = ClickedImage(graph, frame.small_rgb), graph.leaves, motion > _MIN_MOTION
+    for _ in range(_MAX_CLICKS):
+        depths = distance_transform_edt(np.pad(is_left[leaves], 1))[1:-1, 1:-1] * motion[leaves] ** 2
+        if depths.max() < _MIN_DEPTH:
+            return
+        point = np.unravel_index(depths.argmax(), depths.shape)
+        selected = create_selector(image).add(point)
+        mask = np.bincount(leaves[selected], minlength=len(frame)) > graph.sizes / 2
+        mask[leaves[point]] = True
+        is_left &= ~mask
+        strength, inside = measure_outline(frame, mask)
+        yield Proposal(frame_idx, mask, float(frame.average(motion, mask)) * strength * inside)
+
+
+def rank_seeds(frames: Sequence[FrameRegions], proposals: Mapping[int, list[Proposal]]) -> list[Proposal]:
+    """Return the proposals that agree with those of the adjacent clicked frames, the best one first."""
+    agreements: dict[int, list[np.ndarray]] = {idx: [] for idx in proposals}
+    for first, last in pairwise(proposals):
+        ious = np.zeros((len(proposals[first]), len(proposals[last])))
+        for row, proposal in enumerate(proposals[first]):
+            carried = _carry(frames[first : last + 1], proposal.mask)
+            ious[row] = [iou(frames[last], carried, each.mask) for each in proposals[last]]
+        agreements[first].append(ious.max(axis=1, initial=0))
+        agreements[last].append(ious.max(axis=0, initial=0))
+
+    ranked = []
+    for idx, own in proposals.items():
+        means = np.mean(agreements[idx], axis=0) if agreements[idx] else np.ones(len(own))
+        for proposal, agreement in zip(own, means, strict=True):
+            if (score := proposal.quality * agreement) > _MIN_SEED_SCORE:
+                ranked.append((score * (frames[idx].graph.sizes @ proposal.mask) ** _AREA_EXPONENT, proposal))
+    return [proposal for _, proposal in sorted(ranked, key=lambda pair: -pair[0])]
+
+
+def measure_outline(frame: FrameRegions, mask: np.ndarray) -> tuple[float, float]:
+    """Return the mean strength of the outline of a mask, and the fraction of it that is not on the border."""
+    graph, leaves = frame.graph, frame.graph.leaves
+    lengths = graph.boundaries.lengths * np.not_equal(*mask[graph.edges])
+    on_border = mask[leaves[[0, -1]]].sum() + mask[leaves[:, [0, -1]]].sum()
+    strength = lengths @ graph.boundary_strengths().clip(0, 1) / max(lengths.sum(), 1)
+    return strength, lengths.sum() / (lengths.sum() + on_border)
+
+
+def iou(frame: FrameRegions, mask: np.ndarray, other: np.ndarray) -> float:
+    """Return the intersection over union of two masks, of which at least one is not empty."""
+    return float(frame.average(mask & other, mask | other))
+
+
+def _carry(frames: Sequence[FrameRegions], mask: np.ndarray) -> np.ndarray:
+    """Move a mask along the flow from the first of some frames to the last one."""
+    pixels = mask.astype(np.int8)[frames[0].graph.leaves]
+    for frame in frames[1:]:
+        pixels = frame.trace(pixels)[1]
+    graph = frames[-1].graph
+    return np.bincount(graph.leaves.ravel(), pixels == 1) > graph.sizes / 2
