@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 import lib
-from demo.clicks import CUT_OUT, FOCUS, Click, Marks
+from demo.clicks import CUT_OUT, FOCUS, Click, Marks, View
 from demo.downloads import MAX_MASK_OBJECTS, write_archive
 from demo.notices import collect_warnings
 from demo.segmenting import RecentObjects, RecentSuperpixels
@@ -24,6 +24,7 @@ from lib.runtime.errors import InputError
 if TYPE_CHECKING:
     import numpy as np
 
+    from demo.settings import Settings
     from lib.propagation.corrections import Keyframe
     from lib.video.linking import LinkedVideo
 
@@ -75,7 +76,9 @@ class AnnotatedVideo:
     frames : list of Path
         The frames as image files.
     is_cancelled : bool
-        Setting it stops `propagate` at the next frame.
+        Setting it stops `propagate` and `find_objects` at the next frame.
+    found : list of Click
+        The result of `find_objects` that the page has yet to add to the marks.
     failure : str or None
         The reason why the last propagation has no result.
     progress : (str, int, int) or None
@@ -86,6 +89,7 @@ class AnnotatedVideo:
 
     def __init__(self, upload: str, folder: Path, max_megapixels: float, segment: RecentSuperpixels) -> None:
         self.upload, self.is_cancelled = upload, False
+        self.found: list[Click] = []
         self.failure: str | None = None
         self.progress: tuple[str, int, int] | None = None
         self.played: Path | None = None
@@ -156,15 +160,6 @@ class AnnotatedVideo:
     def propagate(self, marks: Marks, weights: str, device: Any, report: Report) -> None:
         """Propagate the keyframes. The first call with a checkpoint builds the graph."""
         from lib.propagation.corrections import propagate_keyframes
-        from lib.video.frames import FrameFiles
-        from lib.video.linking import LinkedVideo, default_flow
-
-        def watch(stage: str, frames: Iterable, n_frames: int) -> Iterator:
-            for n_finished, frame in enumerate(frames, start=1):
-                if self.is_cancelled:
-                    raise CancelledError
-                report(stage, n_finished, n_frames)
-                yield frame
 
         start_time = time.perf_counter()
         report("Reading the keyframes", 0, len(self.frames))
@@ -172,20 +167,61 @@ class AnnotatedVideo:
         if not any(keyframe.shown for keyframe in keyframes.values()):
             raise InputError("Click an object first.")
         with collect_warnings() as warnings:
-            graph = self._graph  # Another thread may call `free_memory`.
-            if graph is None or graph[0] != weights:
-                graph = self._graph = None  # Two graphs might not fit into memory.
-                segmenter = lib.Segmenter.from_checkpoint(weights, device=device)
-                inputs = segmenter, self._video, FrameFiles(), default_flow(segmenter)
-                graph = weights, LinkedVideo(*inputs, progress=partial(watch, "Building the graph"))
-                self._graph = graph
+            graph = self._build_graph(weights, device, report)
             folder = Path(tempfile.mkdtemp(dir=self._folder))
-            progress = partial(watch, "Propagating")
-            is_partial = propagate_keyframes(graph[1], self._video, keyframes, folder, progress)
+            progress = partial(self._watch, report, "propagating")
+            is_partial = propagate_keyframes(graph, self._video, keyframes, folder, progress)
         clicks, masks = _number_clicks(marks), sorted(folder.glob("masks/*.png"))
         self._results.append(
             Result(clicks, keyframes, weights, is_partial, folder, masks, warnings, start_time)
         )
+
+    def find_objects(self, marks: Marks, settings: Settings, device: Any, report: Report) -> list[Click]:
+        """Return an automatic click for each moving object that the objects of the marks do not cover."""
+        import numpy as np
+        from scipy.ndimage import distance_transform_edt
+
+        from lib.discovery.motion import check_motion_channels
+
+        check_motion_channels(lib.load_model(settings.weights).model.n_motion_features)
+        is_annotated = any(keyframe.shown for keyframe in self.keyframes(marks).values())
+        if is_annotated and not self.is_propagated(marks, settings.weights):
+            self.propagate(marks, settings.weights, device, report)
+        graph, watch = self._build_graph(settings.weights, device, report), partial(self._watch, report)
+        objects, clicks = graph.find_objects(None, watch), {}
+        results = watch("adding the objects", graph.iter_objects(objects), len(self.frames))
+        for frame, (_, labels) in enumerate(results):
+            for label in (label for label, each in enumerate(objects, 1) if each.key_idx == frame):
+                mask = (labels == label) & (self.labels(marks, frame) == 0)
+                if mask.sum() > np.sum(labels == label) / 2:
+                    y, x = divmod(int(distance_transform_edt(mask).argmax()), self.shape[1])
+                    view, file = View(0, 0, *self.shape), self._store(mask)
+                    clicks[label] = Click(x, y, CUT_OUT, "object", view, settings, frame, found=file)
+        if not clicks:
+            raise InputError(f"No {'further ' if objects else ''}moving object was found.")
+        return [clicks[label] for label in sorted(clicks)][: MAX_MASK_OBJECTS - len(marks.names)]
+
+    def _build_graph(self, weights: str, device: Any, report: Report) -> LinkedVideo:
+        """Return the graph for a checkpoint. The last one is kept."""
+        from lib.video.frames import FrameFiles
+        from lib.video.linking import LinkedVideo, default_flow
+
+        graph = self._graph  # Another thread may call `free_memory`.
+        if graph is None or graph[0] != weights:
+            graph = self._graph = None  # Two graphs might not fit into memory.
+            segmenter = lib.Segmenter.from_checkpoint(weights, device=device)
+            inputs = segmenter, self._video, FrameFiles(), default_flow(segmenter)
+            progress = partial(self._watch, report, "building the graph")
+            graph = self._graph = weights, LinkedVideo(*inputs, progress=progress)
+        return graph[1]
+
+    def _watch(self, report: Report, stage: str, items: Iterable, n_items: int) -> Iterator:
+        """Report the progress of a loop, and end it if it is cancelled."""
+        for n_finished, item in enumerate(items, start=1):
+            if self.is_cancelled:
+                raise CancelledError
+            report(stage.capitalize(), n_finished, n_items)
+            yield item
 
     def _find_corrections(self, marks: Marks, result: Result | None) -> dict[int, _Correction]:
         """Return the last correction of each frame that has changed since a propagation."""
@@ -205,6 +241,10 @@ class AnnotatedVideo:
         import numpy as np
 
         mask = self._read_mask(result, click.frame, last)
+        edited, label = last.edited if last else frozenset(), int(click.name)
+        if click.found:  # Later clicks correct this mask, as they correct a propagated one.
+            file = self._store(np.where(_load(click.found) & (mask == 0), np.uint8(label), mask))
+            return _Correction(file, edited | {label}, result, (), file, time.perf_counter())
         if last and last.result is result:
             earlier, initial = last.clicks, last.initial
         else:
@@ -214,7 +254,6 @@ class AnnotatedVideo:
         before = self._objects.replay(earlier, self.shape, initial_mask).labels(names)
         after = self._objects.replay(clicks, self.shape, initial_mask).labels(names)
         corrected = np.where(after != before, after.clip(0), mask).astype(np.uint8)
-        edited, label = last.edited if last else frozenset(), int(click.name)
         if (corrected != mask).any():
             edited |= {label}
         if label not in corrected and label not in self._read_mask(result, click.frame):

@@ -158,6 +158,7 @@ class Widgets:
         with gr.Row(visible=False, equal_height=True) as self.timeline:
             self.frame = gr.Slider(0, 1, 0, step=1, label="Frame", buttons=[], scale=4, elem_id="frame")
             self.propagate = gr.Button("Propagate", variant="primary", min_width=120)
+            self.find = gr.Button("Find moving objects", min_width=120)
             self.cancel = gr.Button("Cancel", variant="stop", min_width=120, visible=False)
 
     def _add_outputs(self, gr: Any) -> None:

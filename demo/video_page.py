@@ -1,9 +1,11 @@
 """The event handlers that the demo page needs for a video, in addition to those for an image."""
 
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from demo.annotated_video import AnnotatedVideo, CancelledError
+from demo.annotated_video import AnnotatedVideo, CancelledError, Report
 from demo.clicks import Marks, Screen, View
 from demo.commands import build_video_command
 from demo.layout import FLOW
@@ -28,7 +30,7 @@ class VideoPage(Page):
         return changes
 
     def start_propagation(self, visitor: Visitor, values: Values) -> Values:
-        """Replace the button that starts a propagation with the one that cancels it."""
+        """Replace the buttons that start a propagation with the one that cancels it."""
         if video := self._find_video(visitor, values):
             video.is_cancelled, video.failure, video.progress = False, None, None
         return self._show_running(True)
@@ -36,20 +38,29 @@ class VideoPage(Page):
     def propagate(self, visitor: Visitor, values: Values) -> None:
         """Propagate the keyframes of a visitor. This goes on if the connection drops."""
         video = self._find_video(visitor, values)
-        if video is None:
+        if video is None or video.failure:  # The search before it may have failed.
             return
-
-        def report(stage: str, n_finished: int, n_frames: int) -> None:
-            video.progress = stage, n_finished, n_frames
-
         marks, weights = visitor.marks.of(video.upload), self._read_weights(values, FLOW)
-        try:
+        with self._running(video, "propagation") as report:
             if not video.is_propagated(marks, weights):
                 video.propagate(marks, weights, self.device, report)
-        except CancelledError:
-            video.failure = "The propagation was cancelled."
-        except (*EXPECTED_ERRORS, OSError) as error:
-            video.failure = self._explain(error)
+
+    def find_moving_objects(self, visitor: Visitor, values: Values) -> None:
+        """Search the video of a visitor. Clicks do not wait for this, so another handler adds the objects."""
+        video, shown = self._find_video(visitor, values), visitor.shown
+        if video is None or shown is None:
+            return
+        settings = shown._replace(weights=self._read_weights(values, FLOW))
+        with self._running(video, "search") as report:
+            video.found = video.find_objects(visitor.marks.of(video.upload), settings, self.device, report)
+
+    def add_moving_objects(self, visitor: Visitor, values: Values) -> Values:
+        """Add the objects of the last search to the marks."""
+        video = self._find_video(visitor, values)
+        if video is None:
+            return self.gr.skip()
+        found, video.found = video.found, []
+        return self.edit(visitor, values, lambda marks: marks.add_objects(found))
 
     def show_progress(self, visitor: Visitor, values: Values) -> str:
         """Return the progress of a propagation as HTML."""
@@ -109,6 +120,20 @@ class VideoPage(Page):
             return self._show_warnings([self._explain(error)]) if visitor.video else self.gr.skip()
         return self._redraw() if visitor.lacks_superpixels else self.gr.skip()
 
+    @contextmanager
+    def _running(self, video: AnnotatedVideo, task: str) -> Iterator[Report]:
+        """Keep the progress of a long task, and the reason if it fails, for the page to show."""
+
+        def report(stage: str, n_finished: int, n_frames: int) -> None:
+            video.progress = stage, n_finished, n_frames
+
+        try:
+            yield report
+        except CancelledError:
+            video.failure = f"The {task} was cancelled."
+        except (*EXPECTED_ERRORS, OSError) as error:
+            video.failure = self._explain(error)
+
     def _find_video(self, visitor: Visitor, values: Values) -> AnnotatedVideo | None:
         """Return the video of a visitor, if it is open and has not been replaced."""
         video, upload = visitor.video, values[self.widgets.video]
@@ -124,6 +149,7 @@ class VideoPage(Page):
         widgets = self.widgets
         return {
             widgets.propagate: self.gr.update(visible=not is_running),
+            widgets.find: self.gr.update(visible=not is_running),
             widgets.cancel: self.gr.update(visible=is_running),
             widgets.progress: self.gr.update(value=_WAITING, visible=is_running),
             widgets.timer: self.gr.update(active=is_running),

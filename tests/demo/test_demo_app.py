@@ -624,6 +624,31 @@ def test_two_objects_are_propagated_and_corrected(page, tmp_path):
     browser.expect(browser.button).to_be_disabled()
 
 
+def test_one_button_adds_the_moving_objects_to_the_annotations(page, tmp_path):
+    """One disk is clicked, and the other one is found. A further click adds the still square to it."""
+    frames, truth = make_two_disks(4)
+    browser = Browser(page, 1280, 720)
+    browser.upload_video(frames, tmp_path / "clip.mp4")
+    browser.wait_for("Click an object.")
+    browser.click(30 / 160, 30 / 96)
+    browser.press("Find moving objects")
+    browser.wait_for("4 masks of object 1, object 2.")
+    found = browser.download_masks(tmp_path / "found")
+    assert min(iou(found[idx] == label, truth[idx] == label) for idx in range(4) for label in (1, 2)) > 0.85
+    browser.press("Find moving objects")
+    browser.expect(page.get_by_label("Warning")).to_have_value("No further moving object was found.")
+
+    browser.click(130 / 160, 20 / 96)
+    browser.wait_for("object 1, object 2. Press Propagate.")
+    browser.press("Propagate")
+    browser.wait_for("4 masks of object 1, object 2.")
+    corrected = browser.download_masks(tmp_path)
+    assert iou(corrected[0] == 2, truth[0] >= 2) > 0.85
+    np.testing.assert_array_equal(corrected[0] == 1, found[0] == 1)
+    run_command(browser.command.input_value(), tmp_path)
+    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), corrected)
+
+
 def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
     """Its propagation can be cancelled, and its files and its graph end with the visit or the next file."""
 

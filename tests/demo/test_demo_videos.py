@@ -86,6 +86,24 @@ def test_a_correction_annotates_only_its_object_and_reuses_the_graph(propagated,
     assert video.keyframes(corrected.clear()) == {}
 
 
+def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
+    video = open_clip(tmp_path)
+    clicked = click(video, Marks(), 0, 3).rename("square")
+    marks = clicked.add_objects(video.find_objects(clicked, SETTINGS, "cpu", lambda *_: None))
+    assert marks.names == ["square", "object 1", "object 2"]
+    masks = propagate(video, marks)
+    assert iou(masks == 1, TRUTH == 3) > 0.85
+    for disk in (TRUTH == 1, TRUTH == 2):
+        assert max(iou(masks == 2, disk), iou(masks == 3, disk)) > 0.85
+    assert video.labels(marks.undo().undo(), 2).max() == 1
+
+
+def test_the_search_rejects_a_model_without_motion_before_it_builds_a_graph(tmp_path, monkeypatch):
+    monkeypatch.setattr(linking, "LinkedVideo", None)
+    with pytest.raises(InputError, match="channels of motion"):
+        open_clip(tmp_path).find_objects(Marks(), SETTINGS._replace(weights="fast"), "cpu", lambda *_: None)
+
+
 def test_a_keyframe_keeps_its_earlier_objects(propagated):
     video, marks, masks = propagated
     keyframe = video.keyframes(click(video, marks.new_object(), 0, 3))[0]
