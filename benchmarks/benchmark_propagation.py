@@ -6,6 +6,11 @@ scores 1. Void pixels, and objects that no given mask shows, do not count either
 the downloads. The method sam2 needs the package transformers, and downloads SAM 2.1 tiny.
 
     python -m benchmarks.benchmark_propagation davis2017 DAVIS2017/DAVIS --methods fast_flow copying warping
+
+With --moving_objects, no mask is given. As in DAVIS 2016, all objects are joined into one foreground, and the
+first and the last frame do not count.
+
+    python -m benchmarks.benchmark_propagation davis DAVIS2016/DAVIS --moving_objects
 """
 
 import argparse
@@ -25,14 +30,17 @@ from scipy.spatial import KDTree
 from benchmarks.convert_videos import READERS, VOID_LABEL, Video, read_videos
 from benchmarks.whole_videos import connect, track
 from lib.cli.types import existing_dir, positive_int
+from lib.discovery.motion import measure_motion
 from lib.files.images import read_image
 from lib.networks.detector import ContourNetwork
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.runtime.memory import keep_freed_memory
 from lib.video.tracks import count_overlaps
+from ssn_superpixels import VideoGraph
 
 N_TRACKED = 200  # superpixels per frame, the default of the command
 BOUNDARY_TOLERANCE = 0.008  # of the diagonal of a frame
+MOTION_THRESHOLD = 0.5  # Of 0.1, 0.2, ..., 0.9, this probability has the highest J on DAVIS 2016 val.
 SAM2, SAM2_SIZE = "facebook/sam2.1-hiera-tiny", 1024
 
 
@@ -162,6 +170,46 @@ def score_video(method: str, video: Video, interval: float = math.inf, weights: 
     return Result(score_objects(video, given, masks), *seconds)
 
 
+def threshold_motion(graph: VideoGraph, threshold: float) -> np.ndarray:
+    """Return the masks (T, H, W) of the regions that probably move, without clicks or propagation."""
+    frames, pictures = graph._linked.frames, graph._linked.read_pictures()
+    masks = [
+        frame.upsample((motion > threshold).astype(np.int32).take(frame.graph.leaves), picture) > 0
+        for frame, motion, picture in zip(frames, measure_motion(frames), pictures, strict=True)
+    ]
+    return np.stack(masks)
+
+
+def score_foreground(video: Video, masks: np.ndarray) -> dict[int, np.ndarray]:
+    """Return J and F of Boolean masks (T, H, W) for all objects together, which get the label 1."""
+
+    def join_objects(*files: Any) -> np.ndarray:
+        labels = video.decode(*files)
+        return np.where(labels == VOID_LABEL, VOID_LABEL, labels > 0)
+
+    return score_objects(video._replace(decode=join_objects), {0: np.array(1)}, masks)
+
+
+def score_moving_objects(
+    model: str, video: Video, weights: Path | None, threshold: float
+) -> dict[str, Result]:
+    """Evaluate the first moving object, all of them, and a threshold on the motion, on the same graph."""
+    start = time.process_time()
+    graph, built = connect(model, video, weights), time.process_time()
+    labels, searched = graph.moving_objects(), time.process_time()
+    moving, thresholded = threshold_motion(graph, threshold), time.process_time()
+
+    def score(masks: np.ndarray, seconds: float) -> Result:
+        times = (built - start + seconds) / len(graph), seconds / len(graph)
+        return Result(score_foreground(video, masks), *times)
+
+    return {
+        f"{model} first object": score(labels == 1, searched - built),
+        f"{model} all objects": score(labels > 0, searched - built),
+        f"{model} motion threshold": score(moving, thresholded - searched),
+    }
+
+
 def summarize(results: Sequence[Result]) -> dict[str, float]:
     """Average J and F over the objects, and J and the times also over the videos."""
     j, f = np.mean([each for result in results for each in result.scores.values()], axis=0)
@@ -191,6 +239,10 @@ def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, float]]:
     parser.add_argument("--every", type=positive_int, default=math.inf, metavar="N", help=text)
     parser.add_argument("--videos", nargs="+", help="evaluate only these videos")
     parser.add_argument("--n_frames", type=positive_int, help="use only this many frames of each video")
+    text = "let the models find the moving objects, and give them no mask"
+    parser.add_argument("--moving_objects", action="store_true", help=text)
+    text = "compare the moving objects with the regions that move with this probability"
+    parser.add_argument("--motion_threshold", type=float, default=MOTION_THRESHOLD, help=text)
     args = parser.parse_args(argv)
     videos = [
         each for each in read_videos(args.dataset, args.source) if each.name in (args.videos or [each.name])
@@ -201,14 +253,20 @@ def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, float]]:
     print("method,video,object,j,f")
     summaries = {}
     for method in args.methods:
-        results = []
-        for video in videos:
-            result = score_video(method, video.shorten(args.n_frames), args.every, args.propagation_weights)
-            for label, (j, f) in result.scores.items():
-                print(f"{method},{video.name},{label},{j:.4f},{f:.4f}", flush=True)
-            results += [result] if result.scores else []
-        summaries[method] = summarize(results)
-        print(f"{method}:", ", ".join(f"{name} {value:.4f}" for name, value in summaries[method].items()))
+        results: dict[str, list[Result]] = {}
+        for video in (each.shorten(args.n_frames) for each in videos):
+            if args.moving_objects:
+                rows = score_moving_objects(method, video, args.propagation_weights, args.motion_threshold)
+            else:
+                rows = {method: score_video(method, video, args.every, args.propagation_weights)}
+            for row, result in rows.items():
+                for label, (j, f) in result.scores.items():
+                    print(f"{row},{video.name},{label},{j:.4f},{f:.4f}", flush=True)
+                if result.scores:
+                    results.setdefault(row, []).append(result)
+        for row, of_videos in results.items():
+            summaries[row] = summarize(of_videos)
+            print(f"{row}:", ", ".join(f"{name} {value:.4f}" for name, value in summaries[row].items()))
     return summaries
 
 

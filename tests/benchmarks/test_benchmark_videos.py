@@ -18,7 +18,7 @@ from benchmarks import (
 from demo import make_videos
 from helpers import make_texture, write_frames
 from lib.runtime.defaults import VOID
-from scenes import make_clip
+from scenes import make_clip, make_two_disks
 
 pytestmark = pytest.mark.benchmark
 
@@ -165,6 +165,19 @@ def test_propagation_is_evaluated_without_the_given_and_the_last_frame(tmp_path)
     copied = benchmark_propagation.score_video("copying", video).scores[1][0]
     for method in ("fast", "warping", "tracks"):
         assert benchmark_propagation.score_video(method, video, 3).scores[1][0] > max(copied, 0.6)
+
+
+def test_moving_objects_are_evaluated_as_one_foreground(tmp_path):
+    frames, labels = make_two_disks(5)
+    labels[labels == 3] = 0  # The square does not move.
+    labels[[0, -1]] = 0  # These frames do not count.
+    masks = write_frames(tmp_path / "masks", labels.astype(np.uint8))
+    files = write_frames(tmp_path / "frames", frames), {idx: [file] for idx, file in enumerate(masks)}
+    video = convert_videos.Video("disks", *files, np.asarray)
+    results = benchmark_propagation.score_moving_objects("fast_flow", video, None, threshold=0.5)
+    first, both, thresholded = (result.scores[1][0] for result in results.values())
+    assert first == pytest.approx(0.5, abs=0.05)
+    assert min(both, thresholded) > 0.85
 
 
 def test_davis_2017_is_averaged_over_objects(tmp_path):
