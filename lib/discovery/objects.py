@@ -8,7 +8,7 @@ import numpy as np
 
 from lib.discovery.motion import measure_motion, resembles_parallax
 from lib.discovery.proposals import Proposal, iou, measure_outline, propose_objects, rank_seeds
-from lib.discovery.tracks import Track, follow_proposal
+from lib.discovery.tracks import Track, find_members, follow_proposal
 from lib.propagation.propagator import Propagator
 from lib.runtime.signals import stop_flag
 from lib.video.regions import FrameRegions, find_shots
@@ -19,9 +19,10 @@ StageProgress = Callable[[str, Iterable, int], Iterable]  # It wraps a loop, giv
 
 _CLICK_INTERVAL = 2  # frames; a longer one misses objects that pass quickly
 _OUTLINE_EXPONENT = 2  # Spray, smoke and ground have weaker outlines than objects, but only slightly.
-_EVIDENCE_EXPONENT = 0.2
-_MIN_QUALITY = 0.4  # A track of this quality is an object, unless parallax explains its motion.
+_EVIDENCE_EXPONENT = 0.2  # of the size and the duration of a motion; a higher one favors large objects
+_MIN_QUALITY = 0.35  # A track of this quality is an object, unless parallax explains its motion.
 _NEAR_BEST = 0.9  # So is any track with this fraction of the highest certainty in its shot.
+_MIN_FREE = 1 / 4  # A track skips a frame if more certain objects leave less than this fraction of its mask.
 
 
 class MovingObject(NamedTuple):
@@ -68,15 +69,35 @@ def _search_shot(
         stop_flag.raise_if_set()
         proposals[idx] = list(propose_objects(idx, frames[idx], motion[idx]))
 
-    seeds, candidates = rank_seeds(frames, proposals), []
-    is_covered = [np.zeros(len(frame), bool) for frame in frames]
+    candidates = [
+        _rate_track(key_idx, track, frames, motion, proposals)
+        for key_idx, track in _follow_seeds(network, frames, proposals, progress)
+    ]
+    return sorted(_select_objects(candidates, frames, motion, proposals), key=lambda each: -each.certainty)
+
+
+def _follow_seeds(
+    network: Propagator,
+    frames: Sequence[FrameRegions],
+    proposals: Mapping[int, list[Proposal]],
+    progress: StageProgress,
+) -> Iterator[tuple[int, Track]]:
+    """Yield the keyframe and the track of each seed that no track covers yet, or those of its members."""
+    seeds, is_covered = rank_seeds(frames, proposals), [np.zeros(len(frame), bool) for frame in frames]
+
+    def follow(proposal: Proposal) -> Track:
+        track = follow_proposal(network, frames, proposal)
+        for idx, mask in track.items():
+            is_covered[idx] |= mask
+        return track
+
     for seed in progress("following the proposals", seeds, len(seeds)):
         if frames[seed.frame_idx].average(is_covered[seed.frame_idx], seed.mask) < 1 / 2:
-            track = follow_proposal(network, frames, seed)
-            candidates.append(_rate_track(seed.frame_idx, track, frames, motion, proposals))
-            for idx, mask in track.items():
-                is_covered[idx] |= mask
-    return sorted(_select_objects(candidates, frames, motion, proposals), key=lambda each: -each.certainty)
+            track = follow(seed)
+            if members := find_members(track, frames, proposals):
+                yield from ((member.frame_idx, follow(member)) for member in members)
+            else:
+                yield seed.frame_idx, track
 
 
 def _select_objects(
@@ -92,7 +113,7 @@ def _select_objects(
         track = {
             idx: mask & is_free[idx]
             for idx, mask in candidate.track.items()
-            if frames[idx].average(is_free[idx], mask) > 1 / 4
+            if frames[idx].average(is_free[idx], mask) > _MIN_FREE
         }
         if candidate.key_idx not in track:
             continue

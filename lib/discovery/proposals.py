@@ -13,7 +13,7 @@ from lib.video.regions import FrameRegions
 _MAX_CLICKS = 8  # per frame
 _MIN_MOTION = 0.4  # Only regions that move with this probability are clicked.
 _MIN_DEPTH = 1.5  # pixels from a click to the edge of its moving area; thinner areas are noise of the flow
-_MIN_SEED_SCORE = 0.25
+_MIN_SEED_SCORE = 0.25  # the quality of a proposal times its agreement; each seed can cost a propagation
 _AREA_EXPONENT = 0.2  # Among similar proposals, a whole object comes before its parts.
 
 

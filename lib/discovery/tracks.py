@@ -1,13 +1,14 @@
 """Follow a proposal through its shot. A track maps the index of a frame to the mask (R,) of its regions."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 from scipy.sparse import csr_array
 from scipy.sparse.csgraph import connected_components
 
-from lib.discovery.proposals import Proposal
+from lib.discovery.proposals import Proposal, iou, measure_outline
+from lib.propagation.exits import AREA_DECAY, MIN_VISIBLE
 from lib.propagation.keyframes import Keyframes
 from lib.propagation.propagator import Propagator
 from lib.propagation.sweeps import Sweeper
@@ -16,7 +17,12 @@ from lib.video.regions import FrameRegions
 Track = dict[int, np.ndarray]
 
 _MAX_HIDDEN = 18  # frames after which a lost object is given up, so that the time is linear in the frames
-_MIN_VISIBLE, _AREA_DECAY = 0.1, 0.9  # as in `lib.propagation.exits`
+_REACH = 1.5  # widths of an object; parts of its mask that lie farther from its path are other objects
+_EXIT_OUTLINE = 0.25  # An object has left if it vanishes with this fraction of its outline on the border.
+
+# A member of a group has this fraction of its area, and this IoU with a proposal.
+_MIN_MEMBER_AREA, _MIN_MEMBER_IOU = 0.15, 0.6
+_MIN_APART = 0.15  # fraction of the frames of a group; an occlusion divides a single object in fewer frames
 
 
 def follow_proposal(network: Propagator, frames: Sequence[FrameRegions], seed: Proposal) -> Track:
@@ -27,38 +33,61 @@ def follow_proposal(network: Propagator, frames: Sequence[FrameRegions], seed: P
     return track
 
 
+def find_members(
+    track: Track, frames: Sequence[FrameRegions], proposals: Mapping[int, list[Proposal]]
+) -> list[Proposal]:
+    """Return a proposal for each member if a track follows a group of objects, and otherwise none.
+
+    One click selects all objects that touch and move together. After they part, each has its own proposal.
+    """
+    clicked, groups = [idx for idx in track if idx in proposals], []
+    for idx in clicked:
+        frame, mask, members = frames[idx], track[idx], []
+        components = _label_components(frame, mask)
+        for piece in (components == label for label in np.unique(components[mask])):
+            matches = [each for each in proposals[idx] if iou(frame, each.mask, piece) > _MIN_MEMBER_IOU]
+            if matches and frame.average(piece, mask) > _MIN_MEMBER_AREA:
+                members.append(matches[0])
+        if len(members) > 1:
+            groups.append(members)
+    if len(groups) < max(2, _MIN_APART * len(clicked)):
+        return []
+    return max(groups, key=lambda members: sum(each.quality for each in members))
+
+
 def _follow(
     network: Propagator, frames: Sequence[FrameRegions], seed: Proposal, direction: int
 ) -> Iterator[tuple[int, np.ndarray]]:
     """Yield the frames in which an object is visible, with the parts of its mask that it can reach."""
     sweeper = Sweeper(network, frames, np.array([True, False]), recalls_hidden=False)
-    idx, mask = seed.frame_idx, seed.mask
+    idx, mask, last = seed.frame_idx, seed.mask, len(frames) - 1 if direction > 0 else 0
     keyframes = Keyframes({idx: csr_array(np.column_stack([~mask, mask]).astype(np.float32))})
-    estimates = sweeper.sweep(
-        sweeper.start(idx, keyframes), len(frames) - 1 if direction > 0 else 0, keyframes
-    )
+    estimates = sweeper.sweep(sweeper.start(idx, keyframes), last, keyframes)
     area, velocity, n_hidden = 0.0, np.zeros(2), 0
     while n_hidden <= _MAX_HIDDEN:
         frame = frames[idx]
-        if (visible := frame.graph.sizes @ mask) > _MIN_VISIBLE * area:
+        if (visible := frame.graph.sizes @ mask) > MIN_VISIBLE * area:
             yield idx, mask
-            area, n_hidden = max(visible, _AREA_DECAY * area), 0
+            area, n_hidden = max(visible, AREA_DECAY * area), 0
+            # The flow of an object becomes unreliable as it vanishes, so its earlier velocity then prevails.
             flow = frame.average(frame.forward if direction > 0 else frame.backward, mask)
             velocity += (visible / area) ** 2 * (flow - velocity)
             center = frame.average(frame.centers, mask)
-        idx, n_hidden = idx + direction, n_hidden + 1
+            is_at_border = 1 - measure_outline(frame, mask)[1] > _EXIT_OUTLINE
+        n_hidden += 1
         expected = center + n_hidden * velocity
-        reach = 1.5 * math.sqrt(area) + n_hidden * np.linalg.norm(velocity) / 2
-        has_left = n_hidden > 1 and np.any((expected < 0) | (expected > frame.graph.leaves.shape))
-        if has_left or not 0 <= idx < len(frames):
+        is_outside = np.any((expected < 0) | (expected > frame.graph.leaves.shape))
+        if idx == last or (n_hidden > 1 and (is_at_border or is_outside)):
             return
+
+        idx, mask = idx + direction, next(estimates).probabilities.toarray()[:, 1] > 1 / 2
+        reach = _REACH * math.sqrt(area) + n_hidden * np.linalg.norm(velocity) / 2
         is_near = np.linalg.norm(frames[idx].centers - expected, axis=1) < reach
-        mask = next(estimates).probabilities.toarray()[:, 1] > 1 / 2
-        components = label_components(frames[idx], mask)
+        components = _label_components(frames[idx], mask)
         mask &= np.isin(components, components[mask & is_near])
 
 
-def label_components(frame: FrameRegions, mask: np.ndarray) -> np.ndarray:
+def _label_components(frame: FrameRegions, mask: np.ndarray) -> np.ndarray:
     """Number the connected components of a mask, (R,). Each region outside it is a component of its own."""
     edges = frame.graph.edges[:, mask[frame.graph.edges].all(axis=0)]
     adjacency = csr_array((np.ones(edges.shape[1]), tuple(edges)), shape=(len(frame), len(frame)))

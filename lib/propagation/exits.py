@@ -15,8 +15,8 @@ _MAX_RADIUS = 1 / 8  # A label that has spread farther is a large object, a crow
 _N_STEPS_AHEAD = 2  # The network can lose a leaving object this many frames before its center is outside.
 _MIN_OUTWARD = 0.3  # fraction of the speed; an object that vanishes while it follows the border is occluded
 # Less than this fraction of the recent area of an object is a remnant that clings to the background.
-_MIN_VISIBLE = 0.1
-_AREA_DECAY = 0.9  # per frame, so that an object that recedes stays visible
+MIN_VISIBLE = 0.1
+AREA_DECAY = 0.9  # per frame, so that an object that recedes stays visible
 
 
 class ExitRule:
@@ -51,14 +51,14 @@ class ExitRule:
         """Note which objects of a frame are about to cross its border, given its labels (R, C)."""
         weights = (probabilities > 1 / 2).T * regions.sizes.numpy()  # (C, R)
         points, areas = regions.centers.numpy(), weights.sum(axis=1)
-        visible = np.flatnonzero(areas > _MIN_VISIBLE * self._areas)
+        visible = np.flatnonzero(areas > MIN_VISIBLE * self._areas)
         weights, areas = weights[visible] / areas[visible, None], areas[visible]
         centers = weights @ points
         variances = (weights @ points**2 - centers**2).sum(axis=1)
         self._is_exempt[visible] |= variances > (_MAX_RADIUS * regions.diagonal) ** 2
 
         # The flow of an object becomes unreliable as it vanishes, so its earlier velocity then prevails.
-        self._areas[visible] = np.maximum(areas, _AREA_DECAY * self._areas[visible])
+        self._areas[visible] = np.maximum(areas, AREA_DECAY * self._areas[visible])
         change = weights @ regions.incoming.numpy() - self._velocities[visible]
         self._velocities[visible] += (areas / self._areas[visible])[:, None] ** 2 * change
         velocities = self._velocities[visible]

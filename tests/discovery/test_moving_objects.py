@@ -86,10 +86,16 @@ def test_an_object_keeps_its_label_while_it_rests():
     assert min(match(*pair)[0] for pair in zip(found, truth, strict=True)) > 0.8
 
 
+PASSING = [[(44, 55 + 6 * t) for t in range(14)], [(68, 135 - 6 * t) for t in range(14)]]
+PARTING = [
+    [(row + side * max(0, 3 * t - 18), 45 + 5 * t) for t in range(14)] for row, side in ((42, -1), (68, 1))
+]
+
+
 @pytest.mark.slow
-def test_objects_that_touch_for_a_while_keep_their_own_labels():
-    times = range(18)
-    frames, truth = film([[(44, 40 + 6 * t) for t in times], [(68, 150 - 6 * t) for t in times]], pan=1)
+@pytest.mark.parametrize("paths", [PASSING, PARTING], ids=["they pass each other", "they start together"])
+def test_objects_that_touch_for_a_while_keep_their_own_labels(paths):
+    frames, truth = film(paths, pan=1)
     found = VideoGraph(SEGMENTER, frames).moving_objects()
     assert found.max() == 2
     assert min(match(found, truth)) > 0.8
