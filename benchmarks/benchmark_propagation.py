@@ -40,7 +40,7 @@ from ssn_superpixels import VideoGraph
 
 N_TRACKED = 200  # superpixels per frame, the default of the command
 BOUNDARY_TOLERANCE = 0.008  # of the diagonal of a frame
-MOTION_THRESHOLD = 0.5  # Of 0.1, 0.2, ..., 0.9, this probability has the highest J on DAVIS 2016 val.
+MOTION_THRESHOLD = 0.7  # Of 0.1, 0.2, ..., 0.9, this probability has the highest J on DAVIS 2016 val.
 SAM2, SAM2_SIZE = "facebook/sam2.1-hiera-tiny", 1024
 
 

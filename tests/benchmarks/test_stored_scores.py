@@ -1,4 +1,4 @@
-"""Each row of the tables of the test videos follows from the stored scores of the single videos."""
+"""The rows of the tables of videos follow from the stored scores of the single videos."""
 
 import csv
 from functools import cache
@@ -97,3 +97,29 @@ def test_the_measured_counts_of_slic(dataset, title):
         counts = read_scores(dataset)[f"superpixels at {n_spixels}", "SLIC"]
         row += f" {np.mean(list(counts.values())):.1f} |"
     assert row in (REPO_ROOT / "benchmarks/README.md").read_text("utf-8")
+
+
+def read_propagation(dataset, masks, method):
+    """Return J and F of each object, (n, 2)."""
+    with (REPO_ROOT / "benchmarks/results/propagation.csv").open(encoding="utf-8") as file:
+        return np.array([row[-2:] for row in csv.reader(file) if row[:3] == [dataset, masks, method]], float)
+
+
+@pytest.mark.parametrize(
+    ("method", "title"),
+    [
+        ("first object", "our first object"),
+        ("all objects", "all of our objects"),
+        ("motion threshold", "a tuned threshold on the motion"),
+    ],
+)
+def test_the_rows_of_the_moving_objects(method, title):
+    scores = read_propagation("davis", "none", f"fast_flow {method}")
+    cells = [f"{np.mean(column):.3f} ± {sem(column):.3f}" for column in scores.T]
+    assert f"| {title} | {' | '.join(cells)} |" in (REPO_ROOT / "docs/results.md").read_text("utf-8")
+
+
+def test_the_row_of_the_propagation():
+    j, f = read_propagation("davis2017", "first", "fast_flow").mean(axis=0)
+    row = f"| `fast_flow` | {j:.3f} | {f:.3f} | {(j + f) / 2:.3f} |"
+    assert row in (REPO_ROOT / "docs/results.md").read_text("utf-8")
