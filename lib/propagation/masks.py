@@ -87,7 +87,7 @@ class Propagation:
             if not missing.size:
                 continue
             given = {idx: passed[idx] for idx in self._sweeper.find_views([source], passed)}
-            is_ahead = is_shown[n_passed:].any(axis=0)
+            is_ahead = is_shown[n_passed:].max(axis=0)
             views = Keyframes(given | {source: fractions}, views.exits, is_ahead=is_ahead)
             *_, arrived = self._sweeper.reach(self._sweeper.start(source, views), target, views)
             carried, _ = self._paint(target, [arrived], pictures[target])

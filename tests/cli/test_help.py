@@ -36,7 +36,7 @@ SHORTENED = {
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
     "benchmarks.benchmark_video": "--nspix 20",
     "extract_frames": "--first 0 --overwrite",
-    "propagate_masks": "--weights base.pth",
+    "propagate_masks": "--weights flow.pth",
     "classify_superpixels": "--weights base.pth",
     "choose_settings": "--weights base.pth",
 }
@@ -129,7 +129,7 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
     write_video(pytest.importorskip("av"), Path("clip.mp4"), [image_rgb] * 2, shape=(60, 92))
 
 
-@pytest.mark.usefixtures("_example_files", "short_search", "no_verdict")
+@pytest.mark.usefixtures("_example_files", "short_search", "no_verdict", "random_backbone")
 @pytest.mark.parametrize(
     "script",
     [

@@ -12,7 +12,6 @@ import train_base_model
 import train_optflow_composite_model
 from lib.cli.advice import advise
 from lib.cli.entry_point import with_options
-from lib.networks.detector import ContourNetwork
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError, RunError
 from lib.training.gain import DEFAULT_MODEL
@@ -26,12 +25,6 @@ SCRIPTS = [(train_base_model, "--bsds_root BSR"), (train_optflow_composite_model
 def _in_folder_with_bsds(bsds_root, monkeypatch, caplog):
     monkeypatch.chdir(bsds_root.parent)
     caplog.set_level("INFO")
-
-
-@pytest.fixture
-def random_backbone(monkeypatch):
-    """Replace the download of the ImageNet weights."""
-    monkeypatch.setattr(lib, "start_contour_network", ContourNetwork)
 
 
 def train(options):
