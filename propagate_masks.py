@@ -26,7 +26,7 @@ EXAMPLES = (
 
 
 def build_parser() -> cli.Parser:
-    usage = "VIDEO (--labels PATH | --moving_objects [N]) [options]"
+    usage = "VIDEO [--labels PATH | --moving_objects [N]] [options]"
     parser = cli.Parser(__doc__, usage=usage, examples=EXAMPLES)
     parser.add_argument("video", type=Path, metavar="VIDEO", help="read this video file or folder of frames")
     text = (

@@ -161,7 +161,7 @@ def test_camera_motion_alone_gives_the_rgb_result(segmenter, flow_segmenter):
     ("options", "message"),
     [
         ({}, "needs optical flow"),
-        ({"extra": FLOW}, r"pass \(dx, dy\) as `flow`"),
+        ({"extra": FLOW}, r"pass the adjacent frames as `neighbors`, \(dx, dy\) as `flow`"),
         ({"flow": DEPTH}, r"as \(H, W, 2\) or \(2, H, W\)"),
         ({"flow": [FLOW] * 12}, "pass the last entry"),
         ({"flow": FLOW, "extra": DEPTH.T}, "rotate it like the image"),
