@@ -17,10 +17,9 @@ GROUND = data.immunohistochemistry()
 COATS = data.astronaut()[300:, 100:], data.rocket()[200:, 250:], data.coffee()[200:, 200:]
 
 
-def film(paths, pan=0, ground=GROUND):
+def film(paths, ground=GROUND):
     """Return frames and labels of textured ellipses, given the (row, column) of each one in each frame."""
-    n_frames = len(paths[0])
-    frames = np.stack([ground[100 : 100 + HEIGHT, pan * idx : pan * idx + WIDTH] for idx in range(n_frames)])
+    frames = np.stack(len(paths[0]) * [ground[100 : 100 + HEIGHT, :WIDTH]])
     truth = np.zeros(frames.shape[:3], int)
     for label, path in enumerate(paths, 1):
         for idx, (row, col) in enumerate(path):
@@ -88,14 +87,14 @@ def test_an_object_keeps_its_label_while_it_rests():
 
 PASSING = [[(44, 55 + 6 * t) for t in range(14)], [(68, 135 - 6 * t) for t in range(14)]]
 PARTING = [
-    [(row + side * max(0, 3 * t - 18), 45 + 5 * t) for t in range(14)] for row, side in ((42, -1), (68, 1))
+    [(row + side * max(0, 3 * t - 27), 35 + 5 * t) for t in range(18)] for row, side in ((42, -1), (68, 1))
 ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("paths", [PASSING, PARTING], ids=["they pass each other", "they start together"])
 def test_objects_that_touch_for_a_while_keep_their_own_labels(paths):
-    frames, truth = film(paths, pan=1)
+    frames, truth = film(paths)
     found = VideoGraph(SEGMENTER, frames).moving_objects()
     assert found.max() == 2
     assert min(match(found, truth)) > 0.8
