@@ -6,7 +6,7 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 - The measure is the object IoU at 10 and at 50 superpixels. The masks are fitted body models, which miss hair
   and loose clothes, so higher counts would measure their errors.
 - The methods are SLIC, `fast`, the control, `fast_flow`, and `fast_flow` with a frame gap of 4. The models
-  have their default settings, and SLIC has those of tuned_slic.py. It cannot produce an exact number, so the
+  have their default settings, and SLIC has those of baselines.py. It cannot produce an exact number, so the
   closest of three tries counts.
 - Among several controls, the one with the highest mean of both scores on the development titles counts.
 

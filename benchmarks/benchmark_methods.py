@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from benchmarks.tuned_slic import BSDS_SETTINGS, build_slic
+from benchmarks.baselines import BSDS_SETTINGS, build_slic
 from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int

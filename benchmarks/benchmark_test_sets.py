@@ -4,7 +4,7 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 
 - Superpixels are evaluated by object IoU, on at most 20 evenly spaced annotated frames of each video.
   SLIC and the predecessor cannot produce an exact number, so the closest of three tries counts.
-  SLIC has the settings of tuned_slic.py.
+  SLIC has the settings of baselines.py.
 - Clicks select each visible object of the same frames, at 200 superpixels, as in benchmark_clicks.py.
 - The first mask is propagated, and J and F cover all other annotated frames, including the last one.
   An object that is rightly absent scores 1.
@@ -24,13 +24,13 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.baselines import BEST_SETTINGS, best_slic
 from benchmarks.benchmark_clicks import click_and_score
 from benchmarks.benchmark_extra_channels import Sample, read_frame
 from benchmarks.benchmark_predecessor import load_predecessor
 from benchmarks.benchmark_propagation import boundary_measure, copy, region_similarity
 from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
-from benchmarks.tuned_slic import BEST_SETTINGS, best_slic
 from benchmarks.whole_videos import connect
 from lib import cli
 from lib.cli.types import existing_dir, weight_file

@@ -29,9 +29,9 @@ import inference_base_model
 import propagate_masks
 import segment
 import train_base_model
+from benchmarks.baselines import best_slic
 from benchmarks.benchmark_extra_channels import Sample, read_frame, read_gray
 from benchmarks.control import Control
-from benchmarks.tuned_slic import best_slic
 from demo import make_cells
 from lib.cli.options import REPO_ROOT
 from lib.cli.types import existing_dir

@@ -9,9 +9,9 @@ from PIL import Image
 from scipy.io import savemat
 from skimage.segmentation import slic
 
-from benchmarks import benchmark_jhmdb, benchmark_slic, benchmark_test_sets, convert_videos, plot_speed
+from benchmarks import benchmark_jhmdb, benchmark_test_sets, convert_videos, plot_speed, tune_baselines
+from benchmarks.baselines import SLICSettings
 from benchmarks.benchmark_extra_channels import Sample
-from benchmarks.tuned_slic import SLICSettings
 from demo.make_videos import draw_video
 from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
@@ -99,20 +99,20 @@ def test_the_median_gain_ignores_an_outlier_and_a_tie_is_no_gain(capsys):
 
 
 def test_slic_is_tuned_on_the_development_titles_alone(source):
-    assert [frame.name for frame in benchmark_slic.read_frames(source)] == ["dune_2"]
+    assert [frame.name for frame in tune_baselines.read_frames(source)] == ["dune_2"]
 
 
 def test_the_search_reaches_distant_settings_of_slic():
     best = SLICSettings(compactness=5, sigma=8, min_size_factor=0.01)
-    assert benchmark_slic.search(lambda settings: -math.dist(settings, best)) == best
+    assert tune_baselines.search(lambda settings: -math.dist(settings, best)) == best
 
 
 def test_slic_cannot_win_with_more_superpixels(source, monkeypatch):
-    frames = list(benchmark_slic.read_frames(source))
+    frames = list(tune_baselines.read_frames(source))
     rows = np.indices(SHAPE)[0]
     monkeypatch.setattr(SLIC, "label", lambda *_, **__: rows)
-    assert benchmark_slic.score_settings(frames, len(rows), benchmark_slic.START) >= 0
-    assert benchmark_slic.score_settings(frames, 50, benchmark_slic.START) == -math.inf
+    assert tune_baselines.score_settings(frames, len(rows), tune_baselines.START) >= 0
+    assert tune_baselines.score_settings(frames, 50, tune_baselines.START) == -math.inf
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,9 @@
 
 Each title contributes the middle frame of its first clip. The search moves to the best adjacent value of any
 setting, until none is better. Settings that exceed the requested number of superpixels by more than 5 % on
-average are excluded, because more superpixels score higher. The results belong in tuned_slic.py.
+average are excluded, because more superpixels score higher. The results belong in baselines.py.
 
-    python -m benchmarks.benchmark_slic JHMDB
+    python -m benchmarks.tune_baselines JHMDB
 """
 
 import argparse
@@ -14,10 +14,10 @@ from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from benchmarks.baselines import SLICSettings, build_slic
 from benchmarks.benchmark_jhmdb import SPIXEL_COUNTS
 from benchmarks.convert_videos import list_jhmdb, unpack_jhmdb
 from benchmarks.scoring import mean_scores
-from benchmarks.tuned_slic import SLICSettings, build_slic
 from lib import cli
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage

@@ -15,7 +15,7 @@ class SLICSettings(NamedTuple):
     min_size_factor: float
 
 
-# benchmark_slic.py chose these settings for each number of superpixels, on the development titles of J-HMDB.
+# tune_baselines.py chose these settings for each number of superpixels, on the development titles of J-HMDB.
 BEST_SETTINGS = {
     10: SLICSettings(compactness=10, sigma=2, min_size_factor=0.1),
     50: SLICSettings(compactness=20, sigma=1, min_size_factor=0.1),
