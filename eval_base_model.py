@@ -21,7 +21,7 @@ from lib.runtime.defaults import BASE, DEFAULT_BASE_WEIGHTS, NO_NETWORK
 from lib.runtime.errors import InputError
 
 EXAMPLES = (
-    "python %(prog)s --bsds_root BSR --nspix 100 200 --compare slic",
+    "python %(prog)s --bsds_root BSR --nspix 100 200 --compare tuned-slic",
     "python %(prog)s --data_root data --extra depth --out_dir scores",
 )
 MAIN_OPTIONS = (

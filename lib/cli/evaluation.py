@@ -37,7 +37,8 @@ TRAINED = (Path("log/best_model.pth"), Path("log/composite/best_model.pth"))
 
 TRAINING_FREE = "training_free"  # name of the row in which a base model takes the extra channels
 
-BUILT_IN_METHODS = ("lsc", "slic", "seeds", "grid", "ssn_pix")
+TUNED_METHODS = {"slic": "tuned-slic", "seeds": "tuned-seeds"}  # the stronger variant of each baseline
+BUILT_IN_METHODS = (*TUNED_METHODS.values(), "lsc", "slic", "seeds", "grid", "ssn_pix")
 
 _FOR_IMAGES_ALONE = ("bsds_root", "data_root", "metrics", "eval_iou_ignore_background", "resume", "limit")
 
@@ -49,11 +50,12 @@ class _Evaluation:
         "evaluate on DAVIS; default: True if --davis_root or --davis2017_root is given", **BOOL
     )
     compare = option(
-        "also evaluate these methods: slic (scikit-image), seeds and lsc (OpenCV), ssn_pix (no network), "
-        "grid, a pretrained model such as base, a checkpoint, or a folder with PNG, NPY or CSV label maps "
-        "of other software, which is compared at its own number of superpixels in each image; NAME=PATH "
-        "names the row; only composites take extra channels as input; for --video_metrics, a folder holds "
-        "<video>.h5 (dataset labels, frames x height x width) or <video>/00000.png, ...",
+        "also evaluate these methods: tuned-slic (scikit-image), tuned-seeds and lsc (OpenCV), the weaker "
+        "slic and seeds, ssn_pix (no network), grid, a pretrained model such as base, a checkpoint, or a "
+        "folder with PNG, NPY or CSV label maps of other software, which is compared at its own number of "
+        "superpixels in each image; NAME=PATH names the row; only composites take extra channels as input; "
+        "for --video_metrics, a folder holds <video>.h5 (dataset labels, frames x height x width) or "
+        "<video>/00000.png, ...",
         nargs="+",
         default=[],
         metavar="METHOD",
@@ -276,7 +278,8 @@ def _open_model(
 
 def _parse_compared(text: str) -> tuple[str, Path | str]:
     """Return the row name of a value of `--compare`, and its checkpoint, folder or built-in method."""
-    if text in BUILT_IN_METHODS:
+    # A folder with the name of a tuned method takes precedence, as it did before these methods existed.
+    if text in BUILT_IN_METHODS and not (text in TUNED_METHODS.values() and Path(text).is_dir()):
         return text, text
     if text in SHIPPED_WEIGHTS:
         # The rows base and composite always hold the models of the options for weights.
@@ -305,9 +308,12 @@ def _open_compared(
         return _open_model(args, name, source, load(str(source)))
     if source == "ssn_pix":
         return _open_model(args, name, NO_NETWORK, load(NO_NETWORK))
-    if source in ("seeds", "lsc"):
-        lib.check_ximgproc(source.upper())
-    return {method.name: method for method in (lib.LSC, lib.SLIC, lib.SEEDS, lib.GRID)}[source]
+    if source in ("seeds", "tuned-seeds", "lsc"):
+        lib.check_ximgproc(source.removeprefix("tuned-").upper())
+    if source in TUNED_METHODS:
+        logger.info("%s is a weak baseline; --compare %s is more accurate", source, TUNED_METHODS[source])
+    methods = lib.TUNED_SLIC, lib.TUNED_SEEDS, lib.LSC, lib.SLIC, lib.SEEDS, lib.GRID
+    return {method.name: method for method in methods}[source]
 
 
 def _add_label_folder(sets: Sequence[lib.EvaluationSet], name: str, path: Path) -> list[lib.EvaluationSet]:

@@ -25,6 +25,21 @@ def base_argv(bsds_root, base_weights):
     return [*argv, "--nworkers=0", "--device=cpu"]
 
 
+def test_the_weak_slic_names_the_tuned_one(base_argv, caplog):
+    caplog.set_level("INFO")
+    rows = eval_base_model.main([*base_argv, "--nspix=24", "--compare", "slic", "tuned-slic"])["BSDS500 test"]
+    assert [row["method"] for row in rows] == ["base", "slic", "tuned-slic"]
+    assert caplog.messages.count("slic is a weak baseline; --compare tuned-slic is more accurate") == 1
+    assert caplog.messages[-1].startswith("BSDS500 test, tuned-slic: ASA 0.")
+
+
+def test_a_folder_named_like_a_tuned_method_is_read(base_argv, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tuned-slic").mkdir()
+    error = fails_with(eval_base_model.main, [*base_argv, "--compare", "tuned-slic"], capsys)
+    assert "tuned-slic has no label map" in error
+
+
 def test_several_methods_side_by_side(base_argv, base_weights, tmp_path, caplog):
     caplog.set_level("INFO")
     other = tmp_path / "other.pth"
