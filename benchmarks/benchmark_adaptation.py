@@ -1,43 +1,43 @@
 """Compare an adapted model with the default model, SLIC and Felzenszwalb's method, on the images of a domain.
 
-The parameters of SLIC and of Felzenszwalb's method are adjusted for each image, so that they give about the
-requested number of superpixels. With `--clicks`, five objects of each image are selected by simulated clicks,
-as in benchmark_clicks.py. This needs OpenCV, and ground truth with one label per object.
+--data_root has the folders train and test. For each requested number of superpixels, SLIC and Felzenszwalb's
+method are tuned on three training images. If they miss that number on the test images, their ASA is
+interpolated. With `--clicks`, five objects of each image are selected by simulated clicks, as in
+benchmark_clicks.py. This needs OpenCV, and ground truth with one label per object.
 """
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
-from skimage.segmentation import felzenszwalb
 
-from benchmarks.scoring import mean_scores
+from benchmarks.baselines import FELZENSZWALB
+from benchmarks.scoring import interpolate_asa, mean_scores
+from benchmarks.tune_baselines import choose_images, tune
 from lib import cli
 from lib.cli.types import FLAG, existing_dir, positive_int, weight_file
 from lib.datasets.folder import FolderDataset
 from lib.evaluation.evaluate import measure_seconds
-from lib.evaluation.methods import SLIC, FunctionMethod, NetworkMethod, list_runs
+from lib.evaluation.methods import TUNED_SLIC, NetworkMethod, list_runs
 from lib.evaluation.tables import Row, markdown_table
 from lib.metrics.definitions import ALL_METRICS
 from ssn_superpixels import Segmenter
 
-EXAMPLES = ("%(prog)s --data_root data/test --weights log/best_model.pth",)
+EXAMPLES = ("%(prog)s --data_root nuclei --weights log/best_model.pth",)
 
 METRICS = ("asa", "tiny_fraction")
-N_BISECTIONS, MIN_SCALE, MAX_SCALE = 12, 0.01, 10_000.0  # of the search for the scale of Felzenszwalb
+N_TUNING_IMAGES = 3
 N_OBJECTS, N_CLICK_SPIXELS = 5, 200
 
 
-def label_with_felzenszwalb(image_rgb: np.ndarray, n_spixels: int) -> np.ndarray:
-    """Return the segmentation whose number of segments is closest to `n_spixels`."""
-    min_size = max(1, image_rgb[..., 0].size // (10 * n_spixels))  # No segment is then tiny.
-    low, high, tries = MIN_SCALE, MAX_SCALE, []
-    for _ in range(N_BISECTIONS):
-        scale = math.sqrt(low * high)
-        tries.append(felzenszwalb(image_rgb, scale, min_size=min_size))
-        low, high = (scale, high) if tries[-1].max() >= n_spixels else (low, scale)
-    return min(tries, key=lambda labels: abs(labels.max() + 1 - n_spixels))
+def score_baselines(train_set: FolderDataset, test_set: FolderDataset, n_spixels: int) -> list[Row]:
+    """Tune each classical method on training images, and return a row with its ASA on the test images."""
+    images, rows = choose_images(train_set, N_TUNING_IMAGES), []
+    for method in (TUNED_SLIC, FELZENSZWALB):
+        n_measured, asa = interpolate_asa(tune(method, images, n_spixels), test_set, n_spixels)
+        print(f"{method.name}: test ASA {asa:.4f} with {n_measured:.1f} superpixels", flush=True)
+        rows.append({"method": method.name, "requested": n_spixels, "n_spixels": n_measured, "asa": asa})
+    return rows
 
 
 def score_clicks(segmenter: Segmenter, dataset: FolderDataset) -> np.ndarray:
@@ -62,7 +62,9 @@ def build_parser() -> cli.Parser:
         examples=EXAMPLES,
         prog="python -m benchmarks.benchmark_adaptation",
     )
-    parser.add_argument("--data_root", type=existing_dir, required=True, help="evaluate on these test images")
+    parser.add_argument(
+        "--data_root", type=existing_dir, required=True, help="use its train and test folders"
+    )
     parser.add_argument("--weights", type=weight_file, required=True, help="load this adapted model")
     parser.add_argument(
         "--nspix", type=positive_int, nargs="+", default=[50, 200], help="request these numbers"
@@ -74,21 +76,21 @@ def build_parser() -> cli.Parser:
 def main(argv: Sequence[str] | None = None) -> list[Row]:
     """Print a table, and return a row for each method and requested number."""
     args = build_parser().parse_args(argv)
-    dataset = FolderDataset(args.data_root)
+    train_set, dataset = (FolderDataset(args.data_root / split) for split in ("train", "test"))
+    baselines = [row for count in args.nspix for row in score_baselines(train_set, dataset, count)]
     segmenters = {
         "fast": Segmenter.from_checkpoint(),
         "adapted": Segmenter.from_checkpoint(Path(args.weights)),
     }
     models = [NetworkMethod(name, segmenter) for name, segmenter in segmenters.items()]
-    methods = [SLIC, FunctionMethod("felzenszwalb", label_with_felzenszwalb, {}), *models]
-    rows = mean_scores(list_runs(methods, args.nspix), dataset, METRICS)
+    rows = mean_scores(list_runs(models, args.nspix), dataset, METRICS)
     print(markdown_table(rows, [ALL_METRICS[name] for name in METRICS]))
     before, after = measure_seconds(list_runs(models, args.nspix[-1:]), dataset)
     print(f"the adapted model takes {after / before:.2f} times as long as fast")
     for name, segmenter in segmenters.items() if args.clicks else ():
         first, _, third, *_ = score_clicks(segmenter, dataset)
         print(f"{name}: IoU {first:.3f} after one click, and {third:.3f} after three")
-    return rows
+    return baselines + rows
 
 
 if __name__ == "__main__":

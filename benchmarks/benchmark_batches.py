@@ -2,6 +2,9 @@
 
 The images are square crops of every sixth test image of BSDS500, resized to each side. The methods take
 turns, and each ratio is the median over the rounds. Flow and depth show a generated square.
+
+The times are compared with the SLIC of `--compare slic`. The ASA is compared with a SLIC that is tuned for
+each side on BSDS500 val, and is interpolated if that SLIC misses the number of superpixels.
 """
 
 import time
@@ -11,19 +14,20 @@ from typing import Any
 import numpy as np
 import torch
 from PIL import Image
-from skimage.segmentation import slic
 
+from benchmarks.scoring import interpolate_asa, measure_metric
+from benchmarks.tune_baselines import choose_images, tune
 from lib import cli
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
-from lib.metrics import score_label_maps
+from lib.evaluation.methods import SLIC, TUNED_SLIC, NetworkMethod
 from lib.runtime.threads import one_thread
 from lib.segmenter import Segmenter
 
 EXAMPLES = ("%(prog)s --bsds_root BSR",)
 
-N_IMAGES, N_WITH_CHANNELS, SLIC_COMPACTNESS = 32, 8, 20
+N_IMAGES, N_WITH_CHANNELS, N_TUNING_IMAGES = 32, 8, 8
 ROWS: dict[str, dict[str, Any]] = {
     "32": {"side": 32, "n_spixels": 64},
     "64": {"side": 64, "n_spixels": 75},
@@ -36,13 +40,18 @@ ROWS: dict[str, dict[str, Any]] = {
 }
 
 
-def to_square(values: np.ndarray, side: int, resampling: Image.Resampling) -> np.ndarray:
-    """Resize the top left square of an image or a label map."""
-    length = min(values.shape[:2])
-    return np.asarray(Image.fromarray(values[:length, :length]).resize((side, side), resampling))
+def to_square(image: SegmentedImage, side: int) -> SegmentedImage:
+    """Resize the top left square of an image and of its annotations."""
+    length = min(image.image_rgb.shape[:2])
+
+    def resize(values: np.ndarray, resampling: Image.Resampling) -> np.ndarray:
+        return np.asarray(Image.fromarray(values[:length, :length]).resize((side, side), resampling))
+
+    annotations = [resize(labels, Image.Resampling.NEAREST) for labels in image.annotations]
+    return SegmentedImage(image.name, resize(image.image_rgb, Image.Resampling.BOX), annotations)
 
 
-def measure(
+def measure_times(
     samples: Sequence[SegmentedImage],
     n_rounds: int,
     side: int,
@@ -50,10 +59,10 @@ def measure(
     reduce: int | None = None,
     channels: str = "",
 ) -> dict[str, float]:
-    """Return the times and the accuracy for one of the `ROWS`."""
+    """Return the times for one of the `ROWS`."""
     segmenter = Segmenter.from_checkpoint("fast_flow" if channels == "flow" else "fast", reduce=reduce)
     samples = samples[:N_WITH_CHANNELS] if channels else samples
-    images = np.stack([to_square(each.image_rgb, side, Image.Resampling.BOX) for each in samples])
+    images = np.stack([to_square(each, side).image_rgb for each in samples])
     square = np.zeros((len(images), 2 if channels == "flow" else 1, side, side), np.float32)
     square[..., side // 4 : side // 2, side // 4 : side // 2] = 3
     of_batch: dict[str, Any] = {channels: square} if channels else {}
@@ -63,28 +72,34 @@ def measure(
             torch.from_numpy(images).movedim(-1, 1), n_spixels, **of_batch
         ).numpy(),
         "loop": lambda: [segmenter(image, n_spixels, **of_image).labels for image in images],
-        "SLIC": lambda: [slic(image, n_spixels, SLIC_COMPACTNESS) for image in images],
+        "SLIC": lambda: [SLIC.label(image, n_spixels) for image in images],
     }
     seconds: dict[str, list[float]] = {name: [] for name in methods}
-    labels = {}
     for name in n_rounds * list(methods):
         start = time.process_time()
-        labels[name] = methods[name]()
+        methods[name]()
         seconds[name].append(time.process_time() - start)
 
     results = {"ms per image": 1000 * float(np.median(seconds["batch"])) / len(images)}
     for name in ("loop", "SLIC"):
         results[f"time / {name}"] = float(np.median(np.divide(seconds["batch"], seconds[name])))
-    truths = [
-        [to_square(truth, side, Image.Resampling.NEAREST) for truth in each.annotations] for each in samples
-    ]
-    for name in ("batch", "SLIC"):
-        scores = []
-        for found, image, annotations in zip(labels[name], images, truths, strict=True):
-            ((_, pairs),) = score_label_maps([found], image, annotations, ["asa"])
-            scores.append(np.mean([pair["asa"] for pair in pairs]))
-        results[f"ASA of {name}"] = float(np.mean(scores))
     return results
+
+
+def measure_accuracy(
+    samples: Sequence[SegmentedImage],
+    val_samples: Sequence[SegmentedImage],
+    side: int,
+    n_spixels: int,
+    reduce: int | None = None,
+) -> dict[str, float]:
+    """Return the ASA of the default model and of a tuned SLIC, for one of the `ROWS` with RGB alone."""
+    squares = [to_square(each, side) for each in samples]
+    model = NetworkMethod("fast", Segmenter.from_checkpoint(reduce=reduce))
+    _, asa = measure_metric(model, squares, n_spixels)
+    slic = tune(TUNED_SLIC, [to_square(each, side) for each in val_samples], n_spixels)
+    n_measured, slic_asa = interpolate_asa(slic, squares, n_spixels)
+    return {"ASA": asa, "ASA of tuned SLIC": slic_asa, "its superpixels": n_measured}
 
 
 def build_parser() -> cli.Parser:
@@ -101,9 +116,12 @@ def main(argv: Sequence[str] | None = None) -> dict[str, dict[str, float]]:
     args = build_parser().parse_args(argv)
     dataset, results = BSDSDataset(args.bsds_root, "test"), {}
     samples = [dataset[idx] for idx in range(0, len(dataset), 6)[:N_IMAGES]]
+    val_samples = choose_images(BSDSDataset(args.bsds_root, "val"), N_TUNING_IMAGES)
     for name, settings in ROWS.items():
         with one_thread():
-            results[name] = measure(samples, args.n_rounds, **settings)
+            results[name] = measure_times(samples, args.n_rounds, **settings)
+        if "channels" not in settings:
+            results[name] |= measure_accuracy(samples, val_samples, **settings)
         print(f"{name}:", ", ".join(f"{key} {value:.4g}" for key, value in results[name].items()), flush=True)
     return results
 

@@ -2,20 +2,26 @@
 
 All methods are fitted on the train folder of --data_root, and evaluated on its test folder. The result is
 the mean IoU of the classes other than the background, and the F1 score and the count of their objects.
+SLIC is tuned for its ASA on three training images.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+from statistics import median_low
 
 import numpy as np
-from skimage.segmentation import slic
 
+from benchmarks.benchmark_adaptation import N_TUNING_IMAGES
+from benchmarks.tune_baselines import choose_images, tune
 from lib import cli
 from lib.classification.classes import find_classes
 from lib.classification.evaluation import fit_and_evaluate
 from lib.classification.features import FeatureReader
 from lib.classification.objects import f1_score
 from lib.cli.types import existing_dir, weight_file
+from lib.datasets.base import SegmentedImage
 from lib.datasets.folder import FolderDataset
+from lib.evaluation.methods import TUNED_SLIC, FunctionMethod, Setting
 from lib.files.images import DEFAULT_READER
 from lib.plan import count_superpixels
 from lib.preprocessing.image import Picture
@@ -25,16 +31,27 @@ from lib.superpixels import Superpixels
 
 EXAMPLES = ("%(prog)s --data_root nuclei --weights log/best_model.pth",)
 
-SPIXEL_SIZE, SLIC_COMPACTNESS = 16, 20
+SPIXEL_SIZE = 16
 
 
+@dataclass
 class SlicReader(FeatureReader):
     """Describe SLIC's superpixels, which have neither learned features nor a boundary map."""
 
+    method: FunctionMethod = field(kw_only=True)
+
     def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
         n_spixels = count_superpixels(self.spixel_size, picture.shape)
-        labels = slic(picture.rgb, n_spixels, SLIC_COMPACTNESS, start_label=0)
+        (labels,) = self.method.segment(SegmentedImage("", picture.rgb, []), [Setting(n_spixels)])
         return Superpixels(labels, picture.rgb, n_spixels), [], np.zeros(picture.shape, np.uint8)
+
+
+def open_slic_reader(train_set: FolderDataset) -> SlicReader:
+    """Return a reader whose SLIC is tuned for superpixels of `SPIXEL_SIZE` in a typical training image."""
+    images = choose_images(train_set, N_TUNING_IMAGES)
+    n_spixels = median_low(count_superpixels(SPIXEL_SIZE, image.image_rgb.shape[:2]) for image in images)
+    method = tune(TUNED_SLIC, images, n_spixels)
+    return SlicReader(Segmenter.from_checkpoint("none"), SPIXEL_SIZE, DEFAULT_READER, method=method)
 
 
 def build_parser() -> cli.Parser:
@@ -56,8 +73,9 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     args = build_parser().parse_args(argv)
     classes, results = find_classes(FolderDataset(args.data_root)), {}
     for name, weights in {"SLIC": "none", "fast": DEFAULT_BASE_WEIGHTS, "adapted": args.weights}.items():
-        reader_class = SlicReader if name == "SLIC" else FeatureReader
-        reader = reader_class(Segmenter.from_checkpoint(weights), SPIXEL_SIZE, DEFAULT_READER)
+        reader = FeatureReader(Segmenter.from_checkpoint(weights), SPIXEL_SIZE, DEFAULT_READER)
+        if name == "SLIC":
+            reader = open_slic_reader(FolderDataset(args.data_root / "train"))
         _, (ious, of_classes) = fit_and_evaluate(reader, classes, weights)
         matches = sum(of_classes.values(), np.zeros(3, int))
         results[name] = float(np.nanmean([iou for each, iou in ious.items() if each != "background"]))

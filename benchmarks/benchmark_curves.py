@@ -1,7 +1,7 @@
 """Plot ASA, boundary recall and compactness against the number of superpixels on BSDS500 test.
 
-The methods are the pretrained models fast and base, SLIC and SEEDS. Each method is called once for each image
-and requested number, and its scores are plotted against the mean number of superpixels that it produced.
+The methods are the pretrained models fast and base, and the tuned SLIC and SEEDS. Each method is called once
+for each image and requested number, and its scores are plotted against its mean measured number.
 
 SEEDS needs all modules of OpenCV: pip install opencv-contrib-python-headless
 """
@@ -17,7 +17,7 @@ from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.bsds import BSDSDataset
-from lib.evaluation.methods import SEEDS, SLIC, Method, NetworkMethod, check_ximgproc, list_runs
+from lib.evaluation.methods import TUNED_SEEDS, TUNED_SLIC, Method, NetworkMethod, check_ximgproc, list_runs
 from lib.evaluation.tables import Row, group, markdown_table
 from lib.metrics.definitions import ALL_METRICS
 from lib.outputs.plots import Curve, plot_curves, save_figure
@@ -90,7 +90,8 @@ def load_methods(reference: Path | None) -> list[Method]:
         segmenter = Segmenter.from_checkpoint(reference, fine_factor=1)
         methods.append(NetworkMethod("SSN (vvarga90)", segmenter, pos_scales=[REFERENCE_POS_SCALE]))
     # Without a description, a baseline is called only once, even if it misses the requested number.
-    return methods + [replace(each, name=each.name.upper(), description={}) for each in (SLIC, SEEDS)]
+    baselines = {"tuned SLIC": TUNED_SLIC, "tuned SEEDS": TUNED_SEEDS}
+    return methods + [replace(method, name=name, description={}) for name, method in baselines.items()]
 
 
 def plot_scores(rows: Sequence[Row]) -> Figure:

@@ -24,7 +24,7 @@ import torch.nn.functional as F
 from PIL import Image
 from scipy.ndimage import binary_dilation
 from skimage.io import imread
-from skimage.segmentation import find_boundaries, slic
+from skimage.segmentation import find_boundaries
 from torch import Tensor, nn
 
 from lib import cli
@@ -45,7 +45,7 @@ COUNTS = (100, 200, 400, 800, 1600, 3200)
 COST_SIZES = ((180, 240, 300), (360, 480, 1200))  # height, width and number of superpixels
 PIXELS_PER_PATCH = 16  # The frames are resized so that this many pixels become one patch of the backbone.
 BAND_WIDTH = 4  # pixels on each side of an annotated boundary
-BATCH_SIZE, SLIC_COMPACTNESS = 4, 20
+BATCH_SIZE = 4
 CROP_DIVISOR = 3  # The sides of a frame are this many times as long as those of a training crop.
 
 DAVIS_FRAMES = (12, 30)  # of each validation video
@@ -146,13 +146,6 @@ def keep_logits(images: Tensor, logits: Tensor, n_spixels: int) -> tuple[Tensor,
     return logits, torch.empty(0)
 
 
-def average_in_slic(images: Tensor, logits: Tensor, n_spixels: int) -> tuple[Tensor, Tensor]:
-    """Average the logits of one image within the superpixels of scikit-image's SLIC."""
-    found = slic(images[0].movedim(0, -1).numpy(), n_spixels, SLIC_COMPACTNESS, start_label=0)
-    labels = torch.from_numpy(found)[None]
-    return unpool(pool(logits, labels), labels), labels
-
-
 def average_in_regions(
     segmenter: Segmenter, images: Tensor, logits: Tensor, n_spixels: int
 ) -> tuple[Tensor, Tensor]:
@@ -213,7 +206,6 @@ def compare_methods(root: Path, counts: Sequence[int], n_steps: int) -> dict[str
 
     layer = SuperpixelLayer.from_checkpoint()
     methods: dict[str, Method] = {
-        "SLIC": average_in_slic,
         "fast": partial(average_in_regions, Segmenter.from_checkpoint()),
         "layer": partial(average_softly, layer),
     }

@@ -1,17 +1,19 @@
-"""Compare the CPU time and the accuracy of the pretrained models with SLIC, SEEDS and fast-slic.
+"""Compare the CPU time and the accuracy of the pretrained models with tuned SLIC, SEEDS and fast-slic.
 
 All methods segment the same images in turn, from array to labels. A ratio is the median over the images and
 rounds of one method's time divided by the other's, so it depends little on the load of the machine.
-OMP_NUM_THREADS sets the number of threads.
+OMP_NUM_THREADS sets the number of threads. The reference for the times is the SLIC of `--compare slic`.
 
 ASA is measured on BSDS500 test, as in eval_base_model.py. A method that misses the requested number of
 superpixels gets up to three tries there, but only one call is timed. If it still misses the number, as SEEDS
 does, its ASA is interpolated between a smaller and a larger number.
 
-Methods that are not installed are skipped: pip install opencv-contrib-python-headless fast-slic
+Methods that are not installed are skipped. SEEDS and fast-slic need these commands:
+
+    pip install opencv-contrib-python-headless cython wheel
+    pip install --no-build-isolation fast-slic
 """
 
-import importlib
 import logging
 import time
 from collections.abc import Mapping, Sequence
@@ -22,17 +24,25 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from benchmarks.baselines import BSDS_SETTINGS, build_slic
+from benchmarks.baselines import FAST_SLIC, import_fast_slic
+from benchmarks.scoring import interpolate_asa
 from lib import cli
 from lib.cli.entry_point import with_options
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import find_davis
-from lib.evaluation.methods import MOST_TRIES, N_TRIES, SEEDS, SLIC, FunctionMethod, Setting, check_ximgproc
+from lib.evaluation.methods import (
+    SEEDS,
+    SLIC,
+    TUNED_SEEDS,
+    TUNED_SLIC,
+    FunctionMethod,
+    Setting,
+    check_ximgproc,
+)
 from lib.files.images import read_image
-from lib.metrics import score_label_maps
-from lib.runtime.errors import InputError, need
+from lib.runtime.errors import InputError
 from lib.runtime.memory import keep_freed_memory
 from lib.runtime.notices import hides_progress
 from ssn_superpixels import Segmenter, shipped_weights
@@ -44,11 +54,16 @@ EXAMPLES = (
     "%(prog)s --image image.jpg --methods fast slic",
 )
 
-DEFAULT_METHODS = ("fast", "contour", "base", "slic", "seeds", "fast-slic")
+DEFAULT_METHODS = ("fast", "base", "slic", "tuned-slic", "tuned-seeds", "fast-slic")
+BASELINES = {  # by their option names, with their titles in the table
+    "slic": replace(SLIC, name="SLIC"),
+    "seeds": replace(SEEDS, name="SEEDS"),
+    "tuned-slic": replace(TUNED_SLIC, name="tuned SLIC"),
+    "tuned-seeds": replace(TUNED_SEEDS, name="tuned SEEDS"),
+    "fast-slic": replace(FAST_SLIC, name="tuned fast-slic"),
+}
 REFERENCES = {"slic": "time / SLIC", "contour": "time / `contour`"}  # column of the ratios to each method
 N_TIMED_IMAGES = 8  # of a dataset
-COUNT_TOLERANCE = 0.02  # ASA is interpolated if a method misses the requested number by a larger fraction.
-FAST_SLIC_COMPACTNESS = 20  # has the best ASA of 5, 10, 20, 30 and 50 on 15 images of BSDS500 val
 
 
 class Pretrained(FunctionMethod):
@@ -85,7 +100,7 @@ def build_parser() -> cli.Parser:
     parser.add_argument(
         "--methods",
         nargs="+",
-        choices=[*DEFAULT_METHODS, "small", "tuned-slic"],
+        choices=[*DEFAULT_METHODS, "contour", "small", "seeds"],
         default=list(DEFAULT_METHODS),
         help="compare these methods",
     )
@@ -149,16 +164,11 @@ def load_methods(names: Sequence[str], factors: Sequence[int] = ()) -> dict[str,
 
 def load_method(name: str) -> FunctionMethod:
     """Return a method, named as in the table. Raise `InputError` if it is not installed."""
-    if name == "slic":
-        return replace(SLIC, name="SLIC")
-    if name == "tuned-slic":
-        return replace(build_slic(BSDS_SETTINGS), name="tuned SLIC")
-    if name == "seeds":
+    if name in ("seeds", "tuned-seeds"):
         check_ximgproc()
-        return replace(SEEDS, name="SEEDS")
     if name == "fast-slic":
-        return load_fast_slic()
-    return load_pretrained(name)
+        import_fast_slic()
+    return BASELINES.get(name) or load_pretrained(name)
 
 
 def load_pretrained(name: str, reduce: int | None = None) -> FunctionMethod:
@@ -166,22 +176,6 @@ def load_pretrained(name: str, reduce: int | None = None) -> FunctionMethod:
     segmenter = Segmenter.from_checkpoint(shipped_weights(name), reduce=reduce)
     title = f"`{name}`" if reduce is None else f"`{name} --reduce {reduce}`"
     return Pretrained(title, lambda image_rgb, n_spixels: segmenter(image_rgb, n_spixels).labels, {})
-
-
-def load_fast_slic() -> FunctionMethod:
-    """Return fast-slic with as many threads as PyTorch uses, and with AVX2 if it is available."""
-    fast_slic = need("fast_slic", "fast-slic is not installed: pip install fast-slic")
-    try:
-        slic_class = importlib.import_module("fast_slic.avx2").SlicAvx2
-    except ImportError:
-        slic_class = fast_slic.Slic
-
-    def label(image_rgb: np.ndarray, n_spixels: int) -> np.ndarray:
-        # An instance starts from the centroids of its last image, so every call needs a new one.
-        slic = slic_class(n_spixels, compactness=FAST_SLIC_COMPACTNESS, num_threads=torch.get_num_threads())
-        return slic.iterate(np.require(image_rgb, requirements=["C_CONTIGUOUS", "WRITEABLE"]))
-
-    return FunctionMethod("fast-slic", label, {N_TRIES: MOST_TRIES})
 
 
 def measure_times(
@@ -199,34 +193,6 @@ def measure_times(
                 method.label(image_rgb, n_spixels)
                 seconds[name].append(time.perf_counter() - start)
     return counts, seconds
-
-
-def interpolate_asa(method: FunctionMethod, dataset: BSDSDataset, n_spixels: int) -> tuple[float, float]:
-    """Return the result of `measure_asa`, interpolated to `n_spixels` if the method misses that number.
-
-    The interpolation is linear in the logarithm of the number. Scores are never extrapolated.
-    """
-    count, asa = measure_asa(method, dataset, n_spixels)
-    if abs(count / n_spixels - 1) <= COUNT_TOLERANCE:
-        return count, asa
-    # The second request overshoots, so that its result probably lies on the other side of `n_spixels`.
-    request = min(max(1, round(n_spixels * (n_spixels / count) ** 2)), 4 * n_spixels)
-    counts, scores = np.transpose(sorted([(count, asa), measure_asa(method, dataset, request)]))
-    if not counts[0] <= n_spixels <= counts[1]:
-        return count, asa
-    return n_spixels, float(np.interp(np.log(n_spixels), np.log(counts), scores))
-
-
-def measure_asa(method: FunctionMethod, dataset: BSDSDataset, n_spixels: int) -> tuple[float, float]:
-    """Return the number of superpixels and the ASA, averaged over all pairs of an image and an annotation."""
-    samples = []
-    for idx in tqdm(range(len(dataset)), method.name, disable=hides_progress(), leave=False):
-        image = dataset[idx]
-        label_maps = method.segment(image, [Setting(n_spixels)])
-        (scores,) = score_label_maps(label_maps, image.image_rgb, image.annotations, ["n_spixels", "asa"])
-        samples += [(scores.spixels["n_spixels"], pair["asa"]) for pair in scores.pairs]
-    count, asa = np.mean(samples, axis=0)
-    return count, asa
 
 
 def format_table(

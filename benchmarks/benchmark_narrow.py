@@ -3,7 +3,8 @@
 import argparse
 from collections.abc import Sequence
 
-from benchmarks.benchmark_methods import Pretrained, format_table, load_methods, measure_asa, measure_times
+from benchmarks.benchmark_methods import Pretrained, format_table, load_methods, measure_times
+from benchmarks.scoring import measure_metric
 from lib import cli
 from lib.cli.types import existing_dir
 from lib.datasets.bsds import BSDSDataset
@@ -32,7 +33,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     counts, seconds = measure_times(methods, images, N_SPIXELS, N_ROUNDS)
     asa = {}
     for name, method in methods.items():
-        counts[name], asa[name] = measure_asa(method, dataset, N_SPIXELS)
+        counts[name], asa[name] = measure_metric(method, dataset, N_SPIXELS)
     print(format_table({name: method.name for name, method in methods.items()}, counts, asa, seconds))
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.baselines import BEST_SETTINGS, best_slic
+from benchmarks.baselines import VIDEO_SLIC
 from benchmarks.benchmark_clicks import click_and_score
 from benchmarks.benchmark_extra_channels import Sample, read_frame
 from benchmarks.benchmark_predecessor import load_predecessor
@@ -76,9 +76,9 @@ def segment(model: Segmenter, sample: Sample, n_spixels: int) -> Superpixels:
 
 def match_count(sample: Sample, n_spixels: int, predecessor: Segmenter | None = None) -> np.ndarray:
     """Return the labels of SLIC or of the predecessor, with the request adjusted to give `n_spixels`."""
-    # SLIC was not tuned for the other numbers, so their stored rows have the settings of `--compare slic`.
-    method = best_slic(n_spixels) if n_spixels in BEST_SETTINGS else SLIC
-    if predecessor is not None:
+    if predecessor is None:
+        method = VIDEO_SLIC[n_spixels]
+    else:
         method = replace(SLIC, label=lambda _, n_requested: segment(predecessor, sample, n_requested).labels)
     (labels,) = method.segment(SegmentedImage(sample.frame, sample.image_rgb, []), [Setting(n_spixels)])
     return labels

@@ -17,34 +17,20 @@ from pathlib import Path
 
 import numpy as np
 from scipy.io import loadmat
-from skimage.measure import label
-from skimage.segmentation import slic
 
-from benchmarks.convert_videos import VOID_LABEL, Video, read_videos
+from benchmarks.baselines import SLIC_3D, slic_3d
+from benchmarks.convert_videos import Video, read_videos
+from benchmarks.scoring import score_volume
 from benchmarks.whole_videos import connect, track
 from lib.cli.types import existing_dir, positive_int
 from lib.files.images import read_image
-from lib.metrics.video import VideoMetrics
 
 PEERS = "gbh", "swa"
 # The file of LIBSVX with each published metric, and its row there. Row 0 has the numbers of labels.
 PUBLISHED = {"sa3d": ("Chen", 5), "ue3d": ("Chen", 4), "ev3d": ("Chen_EV", 1), "length": ("Chen_Length", 1)}
 FORMATS = {"n_labels": ".0f", "sa3d": ".3f", "ue3d": ".1f", "ev3d": ".3f", "length": ".1f", "pieces": ".2f"}
-SLIC_COMPACTNESS = 10, 20, 40, 80
 
 Scores = dict[str, float]
-
-
-def score_labels(video: Video, images: np.ndarray, labels: np.ndarray) -> Scores:
-    """Return the scores of labels (T, H, W)."""
-    metrics, n_pieces = VideoMetrics(), 0
-    for idx, image_rgb in enumerate(images):
-        gt_labels = video.read_labels(idx)
-        gt_labels[gt_labels == VOID_LABEL] = 0  # In LIBSVX, a supervoxel can leak into unlabeled pixels.
-        metrics.add(labels[idx], gt_labels, image_rgb)
-        n_pieces += label(labels[idx], background=-1, connectivity=1).max()
-    scores = metrics.result()
-    return {**scores, "length": scores["tex"] * len(images), "pieces": n_pieces / sum(metrics.n_spixels)}
 
 
 def label_xiph(
@@ -56,8 +42,7 @@ def label_xiph(
         yield f"tracks of {count} superpixels", track("fast", video, count)
     for count in counts:
         yield f"{count} supervoxels", graph.supervoxels(count)
-        for compactness in SLIC_COMPACTNESS:
-            yield f"3D SLIC at {count}, compactness {compactness}", slic(images, count, compactness)
+        yield f"3D SLIC at {count}", slic_3d(images, count, **SLIC_3D)
 
 
 def label_davis(video: Video, n_spixels: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
@@ -102,6 +87,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, Scores]:
     rows = defaultdict(list)
     for video in read_videos("davis", args.davis) if args.davis else read_videos("xiph", args.svxbench):
         images = np.stack([read_image(file) for file in video.frames])
+        gt_labels = np.stack([video.read_labels(idx) for idx in range(len(images))])
         if args.davis:
             methods = label_davis(video, args.nspix)
         else:
@@ -111,7 +97,7 @@ def main(argv: Sequence[str] | None = None) -> dict[str, Scores]:
                     read_published(args.svxbench, peer, video.name, count)
                 )
         for method, labels in methods:
-            rows[method].append(score_labels(video, images, labels))
+            rows[method].append(score_volume(labels, gt_labels, images))
 
     print("| method | labels per video | SA3D | UE3D | EV3D | length in frames | pieces |")
     print("| --- |" + " ---: |" * len(FORMATS))

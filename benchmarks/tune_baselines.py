@@ -1,40 +1,132 @@
-"""Choose the settings of SLIC with the highest object IoU on the development titles of J-HMDB.
+"""Tune a classical baseline on training or development data, by hill climbing.
 
-Each title contributes the middle frame of its first clip. The search moves to the best adjacent value of any
-setting, until none is better. Settings that exceed the requested number of superpixels by more than 5 % on
-average are excluded, because more superpixels score higher. The results belong in baselines.py.
+The search moves to the best adjacent value of any setting, until none gains 0.0005. Settings that exceed the
+requested number of superpixels by more than 5 % on average are excluded, because more superpixels score
+higher. See convert_videos.py for the downloads of the videos.
 
-    python -m benchmarks.tune_baselines JHMDB
+DATASET  images                                                      score
+bsds     15 images of BSDS500 val                                    ASA
+jhmdb    the middle frame of each development title of J-HMDB        object IoU
+davis    15 halved frames of the training videos of DAVIS 2016       object IoU
+xiph     every other video of Xiph, halved in space and time         SA3D of 3D SLIC
+
+    python -m benchmarks.tune_baselines bsds BSR --method tuned-seeds
+
+The benchmarks of batches, domains and the ablation run this search themselves.
 """
 
 import argparse
 import math
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
-from benchmarks.baselines import SLICSettings, build_slic
-from benchmarks.benchmark_jhmdb import SPIXEL_COUNTS
-from benchmarks.convert_videos import list_jhmdb, unpack_jhmdb
-from benchmarks.scoring import mean_scores
+import numpy as np
+from PIL import Image
+
+from benchmarks.baselines import FAST_SLIC, FELZENSZWALB, SLIC_3D, slic_3d
+from benchmarks.convert_videos import list_jhmdb, read_videos, unpack_jhmdb
+from benchmarks.scoring import measure_metric, score_volume
 from lib import cli
-from lib.cli.types import existing_dir
+from lib.cli.types import existing_dir, positive_int
 from lib.datasets.base import SegmentedImage
-from lib.evaluation.methods import Setting
+from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import DAVISDataset
+from lib.evaluation.methods import TUNED_SEEDS, TUNED_SLIC, FunctionMethod
 from lib.files.images import read_image
 
-CANDIDATES: dict[str, Sequence[float]] = {
+METHODS = {method.name: method for method in (TUNED_SLIC, TUNED_SEEDS, FAST_SLIC, FELZENSZWALB)}
+# The search tries these values for each setting that a method has.
+CANDIDATES: dict[str, Sequence[Any]] = {
     "compactness": (1, 2.5, 5, 10, 20, 40, 80),
     "sigma": (0, 0.5, 1, 2, 4, 8),
     "min_size_factor": (0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
+    "chroma": (0.4, 1, 2.5, 6),
+    "n_iter": (10, 20),
+    "frame_distance": (0.06, 0.25, 1, 4),
+    "color_space": ("HSV", "HSV_FULL", "Lab"),
+    "prior": (0, 1, 2, 5),
+    "n_bins": (5, 7, 10),
+    "double_step": (False, True),
 }
-# These settings were the best of a few that were tried on DAVIS. A good start shortens the search.
-START = SLICSettings(compactness=20, sigma=1, min_size_factor=0.1)
 MAX_EXCESS = 1.05  # ratio of the mean measured number of superpixels to the requested one
+MIN_GAIN = 0.0005  # On so few images, a smaller gain is noise.
+N_IMAGES = 15
+
+Settings = dict[str, Any]
 
 
-def read_frames(source: Path) -> Iterator[SegmentedImage]:
+def search(
+    measure: Callable[[Settings], tuple[float, float]],
+    start: Settings,
+    n_spixels: int,
+    candidates: Mapping[str, Sequence[Any]] = CANDIDATES,
+) -> Settings:
+    """Return the settings at a local maximum. `measure` gives the number of superpixels and the score."""
+
+    @cache
+    def score(**settings: Any) -> float:
+        n_measured, result = measure(settings)
+        print(f"{settings}: {result:.4f} with {n_measured:.1f} superpixels", flush=True)
+        return result if n_measured <= MAX_EXCESS * n_spixels else -math.inf
+
+    best = start
+    while True:
+        better = max(best, *list_adjacent(best, candidates), key=lambda settings: score(**settings))
+        if better == best or score(**better) < score(**best) + MIN_GAIN:
+            print(f"best for {n_spixels} superpixels: {best}", flush=True)
+            return best
+        best = better
+
+
+def list_adjacent(settings: Settings, candidates: Mapping[str, Sequence[Any]]) -> Iterator[Settings]:
+    """Yield the candidates in which one setting has its next lower or next higher value."""
+    for name, value in settings.items():
+        values = candidates[name]
+        for idx in (values.index(value) - 1, values.index(value) + 1):
+            if 0 <= idx < len(values):
+                yield settings | {name: values[idx]}
+
+
+def tune(
+    method: FunctionMethod, images: Sequence[SegmentedImage], n_spixels: int, metric: str = "asa"
+) -> FunctionMethod:
+    """Return a method with its best settings for some images. The search starts from its current settings."""
+
+    def measure(settings: Settings) -> tuple[float, float]:
+        return measure_metric(method.with_options(**settings), images, n_spixels, metric)
+
+    start = {name: value for name, value in method.description.items() if name in CANDIDATES}
+    return method.with_options(**search(measure, start, n_spixels))
+
+
+def tune_slic_3d(source: Path, n_labels: int) -> Settings:
+    """Return the settings of `slic_3d` with the best SA3D on Xiph."""
+    videos = []
+    for video in read_videos("xiph", source)[::2]:
+        indices = range(0, len(video.frames), 2)
+        images = np.stack([_halve(read_image(video.frames[idx])) for idx in indices])
+        videos.append((images, np.stack([video.read_labels(idx)[::2, ::2] for idx in indices])))
+
+    def measure(settings: Settings) -> tuple[float, float]:
+        rows = [
+            score_volume(slic_3d(images, n_labels, **settings), truth, images) for images, truth in videos
+        ]
+        n_measured, sa3d = np.mean([(row["n_labels"], row["sa3d"]) for row in rows], axis=0)
+        return n_measured, sa3d
+
+    return search(measure, SLIC_3D, n_labels)
+
+
+def choose_images(dataset: Any, n_images: int = N_IMAGES) -> list[SegmentedImage]:
+    """Return evenly spaced images of a dataset."""
+    step = max(1, len(dataset) // n_images)
+    return [dataset[idx] for idx in range(0, len(dataset), step)[:n_images]]
+
+
+def read_jhmdb(source: Path) -> Iterator[SegmentedImage]:
     """Yield one annotated frame of each development title."""
     for title, files in list_jhmdb("jhmdb_development", source).items():
         with TemporaryDirectory() as folder:
@@ -43,42 +135,33 @@ def read_frames(source: Path) -> Iterator[SegmentedImage]:
             yield SegmentedImage(title, read_image(video.frames[idx]), [video.read_labels(idx).astype(int)])
 
 
-def score_settings(frames: Sequence[SegmentedImage], n_spixels: int, settings: SLICSettings) -> float:
-    """Print and return the mean object IoU. It is minus infinity if there are too many superpixels."""
-    (row,) = mean_scores([(build_slic(settings), Setting(n_spixels))], frames, ["mean_iou_foreground"])
-    iou, n_measured = row["mean_iou_foreground"], row["n_spixels"]
-    print(f"{settings}: object IoU {iou:.3f} with {n_measured:.1f} superpixels", flush=True)
-    return iou if n_measured <= MAX_EXCESS * n_spixels else -math.inf
+def read_davis(source: Path) -> Iterator[SegmentedImage]:
+    """Yield training frames at half resolution, which is about that of the test videos."""
+    for image in choose_images(DAVISDataset(source, "train")):
+        yield SegmentedImage(image.name, _halve(image.image_rgb), [image.annotations[0][::2, ::2]])
 
 
-def list_adjacent(settings: SLICSettings) -> Iterator[SLICSettings]:
-    """Yield the candidates in which one setting has its next lower or next higher value."""
-    for name, values in CANDIDATES.items():
-        current = values.index(getattr(settings, name))
-        for idx in (current - 1, current + 1):
-            if 0 <= idx < len(values):
-                yield settings._replace(**{name: values[idx]})
+def _halve(image_rgb: np.ndarray) -> np.ndarray:
+    return np.asarray(Image.fromarray(image_rgb).reduce(2))
 
 
-def search(score: Callable[[SLICSettings], float]) -> SLICSettings:
-    """Return a local maximum of a score, by hill climbing."""
-    score, best = cache(score), START
-    while (better := max(best, *list_adjacent(best), key=score)) != best:
-        best = better
-    return best
-
-
-def main(argv: Sequence[str] | None = None) -> dict[int, SLICSettings]:
-    """Print and return the best settings for each number of superpixels."""
+def main(argv: Sequence[str] | None = None) -> None:
+    """Print the score of each setting that is tried, and then the best one."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument("dataset", choices=["bsds", "jhmdb", "davis", "xiph"], help="tune on this dataset")
     parser.add_argument("source", type=existing_dir, help="read the unpacked download from this folder")
-    frames = list(read_frames(parser.parse_args(argv).source))
-    best = {count: search(partial(score_settings, frames, count)) for count in SPIXEL_COUNTS}
-    for count, settings in best.items():
-        print(f"best for {count} superpixels: {settings}")
-    return best
+    parser.add_argument("--method", choices=METHODS, default=TUNED_SLIC.name, help="tune this 2D method")
+    parser.add_argument("--nspix", type=positive_int, default=200, help="tune for this number of superpixels")
+    args = parser.parse_args(argv)
+    if args.dataset == "xiph":
+        tune_slic_3d(args.source, args.nspix)
+    elif args.dataset == "bsds":
+        tune(METHODS[args.method], choose_images(BSDSDataset(args.source, "val")), args.nspix)
+    else:
+        frames = read_jhmdb(args.source) if args.dataset == "jhmdb" else read_davis(args.source)
+        tune(METHODS[args.method], list(frames), args.nspix, "mean_iou_foreground")
 
 
 if __name__ == "__main__":

@@ -16,9 +16,12 @@ pytestmark = pytest.mark.benchmark
 
 def test_methods_and_clicks(tmp_path, capsys):
     pytest.importorskip("cv2")
-    data = write_scenes(tmp_path, make_scenes("rgb", 1, (96, 128)))
-    rows = benchmark_adaptation.main([f"--data_root={data}", "--weights=contour", "--nspix=20", "--clicks"])
-    assert [row["method"] for row in rows] == ["slic", "felzenszwalb", "fast", "adapted"]
+    for split in ("train", "test"):
+        write_scenes(tmp_path / split, make_scenes("rgb", 1, (96, 128)))
+    rows = benchmark_adaptation.main(
+        [f"--data_root={tmp_path}", "--weights=contour", "--nspix=20", "--clicks"]
+    )
+    assert [row["method"] for row in rows] == ["tuned-slic", "felzenszwalb", "fast", "adapted"]
     assert [row["n_spixels"] for row in rows] == pytest.approx(4 * [20], abs=5)
     assert float(re.search(r"fast: IoU (\S+) after one click", capsys.readouterr().out)[1]) > 0.8
 

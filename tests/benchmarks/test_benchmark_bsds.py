@@ -13,7 +13,7 @@ pytestmark = pytest.mark.benchmark
 def _grid_as_seeds(monkeypatch):
     """Replace SEEDS, which needs a special build of OpenCV."""
     monkeypatch.setattr(benchmark_curves, "check_ximgproc", lambda: None)
-    monkeypatch.setattr(benchmark_curves, "SEEDS", FunctionMethod("seeds", GRID.label, {}))
+    monkeypatch.setattr(benchmark_curves, "TUNED_SEEDS", FunctionMethod("seeds", GRID.label, {}))
 
 
 @pytest.mark.usefixtures("_grid_as_seeds")
@@ -25,9 +25,9 @@ def test_curves_show_every_method_at_its_measured_numbers(bsds_root, base_weight
     panels = benchmark_curves.plot_scores(rows).axes
     assert len(panels) == 3
     counts = {line.get_label(): list(line.get_xdata()) for line in panels[0].lines}
-    assert list(counts) == ["fast (ours)", "base (ours)", "SSN (vvarga90)", "SLIC", "SEEDS"]
+    assert list(counts) == ["fast (ours)", "base (ours)", "SSN (vvarga90)", "tuned SLIC", "tuned SEEDS"]
     assert counts["fast (ours)"] == [8, 20]
-    assert counts["SEEDS"][1] < 20
+    assert counts["tuned SEEDS"][1] < 20
 
 
 @pytest.mark.usefixtures("_grid_as_seeds")

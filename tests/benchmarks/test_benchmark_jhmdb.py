@@ -1,7 +1,5 @@
 """J-HMDB is read in its official layout, and evaluated by the documented protocol."""
 
-import math
-
 import av
 import numpy as np
 import pytest
@@ -10,12 +8,12 @@ from scipy.io import savemat
 from skimage.segmentation import slic
 
 from benchmarks import benchmark_jhmdb, benchmark_test_sets, convert_videos, plot_speed, tune_baselines
-from benchmarks.baselines import SLICSettings
+from benchmarks.baselines import VIDEO_SLIC
 from benchmarks.benchmark_extra_channels import Sample
 from demo.make_videos import draw_video
 from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
-from lib.evaluation.methods import N_TRIES, SLIC
+from lib.evaluation.methods import N_TRIES
 from lib.evaluation.tables import write_csv
 from lib.plan import Plan
 from lib.postprocessing.connectivity import enforce_connectivity
@@ -77,7 +75,7 @@ def test_only_the_flow_model_gets_flow_and_a_title_has_one_score(source, monkeyp
     monkeypatch.setattr(Segmenter, "__call__", record)
     monkeypatch.setattr(benchmark_jhmdb, "SPIXEL_COUNTS", [10])
     four_stripes = 4 * np.indices(SHAPE)[0] // SHAPE[0]
-    monkeypatch.setattr(SLIC, "label", lambda *_, **__: four_stripes)
+    monkeypatch.setattr(VIDEO_SLIC[10], "label", lambda *_, **__: four_stripes)
     rows = benchmark_jhmdb.main(["jhmdb", str(source), "--control=fast"])
     fast, control, (_, near), (_, far) = calls[:4]
     assert fast == control == (False, None)
@@ -99,20 +97,7 @@ def test_the_median_gain_ignores_an_outlier_and_a_tie_is_no_gain(capsys):
 
 
 def test_slic_is_tuned_on_the_development_titles_alone(source):
-    assert [frame.name for frame in tune_baselines.read_frames(source)] == ["dune_2"]
-
-
-def test_the_search_reaches_distant_settings_of_slic():
-    best = SLICSettings(compactness=5, sigma=8, min_size_factor=0.01)
-    assert tune_baselines.search(lambda settings: -math.dist(settings, best)) == best
-
-
-def test_slic_cannot_win_with_more_superpixels(source, monkeypatch):
-    frames = list(tune_baselines.read_frames(source))
-    rows = np.indices(SHAPE)[0]
-    monkeypatch.setattr(SLIC, "label", lambda *_, **__: rows)
-    assert tune_baselines.score_settings(frames, len(rows), tune_baselines.START) >= 0
-    assert tune_baselines.score_settings(frames, 50, tune_baselines.START) == -math.inf
+    assert [frame.name for frame in tune_baselines.read_jhmdb(source)] == ["dune_2"]
 
 
 @pytest.mark.parametrize(
@@ -120,11 +105,10 @@ def test_slic_cannot_win_with_more_superpixels(source, monkeypatch):
     [
         (10, {"compactness": 10, "sigma": 2, "min_size_factor": 0.1}),
         (50, {"compactness": 20, "sigma": 1, "min_size_factor": 0.1}),
-        (200, {"compactness": 20}),
     ],
 )
 def test_slic_gives_the_labels_of_its_documented_settings(scene, n_spixels, options, monkeypatch):
-    monkeypatch.setitem(SLIC.description, N_TRIES, 1)
+    monkeypatch.setitem(VIDEO_SLIC[n_spixels].description, N_TRIES, 1)
     frames, masks = scene
     labels = benchmark_test_sets.match_count(Sample("fish", frames[0], masks[0]), n_spixels)
     expected = slic(frames[0], n_spixels, start_label=0, **options)

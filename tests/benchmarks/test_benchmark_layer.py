@@ -34,7 +34,7 @@ def test_superpixels_sharpen_coarse_logits(tmp_path, monkeypatch):
     results = benchmark_layer.main([f"--camvid_root={tmp_path}", "--nspix", "9", "24", "--train_iter=2"])
     cost, bilinear = results.pop(next(iter(results))), results.pop("bilinear")
     assert 1e-4 < cost["GB"] < 0.1
-    assert list(results) == ["SLIC", "fast", "layer", "trained layer"]
+    assert list(results) == ["fast", "layer", "trained layer"]
     assert all(row["near boundaries"] > bilinear["near boundaries"] for row in results.values())
 
 

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from skimage.data import coffee
-from skimage.segmentation import slic
 
-from benchmarks import benchmark_counts, benchmark_methods
+from benchmarks import benchmark_counts, benchmark_methods, scoring
+from benchmarks.baselines import FAST_SLIC
 from docs.make_pictures import plot_accuracy_time
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
-from lib.evaluation.methods import FunctionMethod, Setting
+from lib.evaluation.methods import TUNED_SLIC, FunctionMethod, Setting
 
 pytestmark = pytest.mark.benchmark
 
@@ -40,9 +40,7 @@ def test_asa_comes_with_the_measured_number_of_superpixels(bsds_root):
     whole_image = FunctionMethod("one", lambda image_rgb, _: np.zeros(image_rgb.shape[:2], int), {})
     annotations = [*dataset[0].annotations, *dataset[1].annotations]
     largest_segments = [np.bincount(each.ravel()).max() / each.size for each in annotations]
-    assert benchmark_methods.measure_asa(whole_image, dataset, 12) == pytest.approx(
-        (1, np.mean(largest_segments))
-    )
+    assert scoring.measure_metric(whole_image, dataset, 12) == pytest.approx((1, np.mean(largest_segments)))
 
 
 def test_each_size_and_count_gets_the_ratio_to_slic(bsds_root, capsys, monkeypatch):
@@ -55,10 +53,8 @@ def test_each_size_and_count_gets_the_ratio_to_slic(bsds_root, capsys, monkeypat
     assert read_rows(capsys.readouterr().out) == expected
 
 
-def test_the_tuned_slic_gives_the_labels_of_its_documented_settings():
-    image_rgb = coffee()[::4, ::4]
-    expected = slic(image_rgb, 200, compactness=10, sigma=2, min_size_factor=0.1, start_label=0)
-    np.testing.assert_array_equal(benchmark_methods.load_method("tuned-slic").label(image_rgb, 200), expected)
+def test_the_tuned_slic_is_that_of_the_evaluation_script():
+    assert benchmark_methods.load_method("tuned-slic").label is TUNED_SLIC.label
 
 
 def test_ratios_are_taken_in_pairs():
@@ -72,13 +68,13 @@ def test_ratios_are_taken_in_pairs():
 
 def test_fast_slic_uses_avx2_if_available_and_the_threads_of_pytorch(monkeypatch):
     def fake(kind):
-        return lambda _, compactness, num_threads: SimpleNamespace(iterate=lambda _: (kind, num_threads))
+        return lambda _, num_threads, **options: SimpleNamespace(iterate=lambda *_: (kind, num_threads))
 
     monkeypatch.setattr("torch.get_num_threads", lambda: 3)
     monkeypatch.setitem(sys.modules, "fast_slic", SimpleNamespace(Slic=fake("plain")))
     for module, kind in ((SimpleNamespace(SlicAvx2=fake("avx2")), "avx2"), (None, "plain")):
         monkeypatch.setitem(sys.modules, "fast_slic.avx2", module)
-        assert benchmark_methods.load_fast_slic().label(np.zeros((4, 6, 3), np.uint8), 2) == (kind, 3)
+        assert FAST_SLIC.label(np.zeros((4, 6, 3), np.uint8), 2) == (kind, 3)
 
 
 @pytest.mark.parametrize(
@@ -97,11 +93,9 @@ def test_fast_has_a_row_for_each_downsampling_factor(bsds_root, capsys):
 
 
 def test_asa_is_interpolated_but_never_extrapolated(monkeypatch):
-    monkeypatch.setattr(benchmark_methods, "measure_asa", lambda scores, _, request: scores[request > 200])
-    assert benchmark_methods.interpolate_asa([(100, 0.9), (400, 0.96)], None, 200) == pytest.approx(
-        (200, 0.93)
-    )
-    assert benchmark_methods.interpolate_asa([(100, 0.9), (150, 0.92)], None, 200) == (100, 0.9)
+    monkeypatch.setattr(scoring, "measure_metric", lambda scores, _, request: scores[request > 200])
+    assert scoring.interpolate_asa([(100, 0.9), (400, 0.96)], None, 200) == pytest.approx((200, 0.93))
+    assert scoring.interpolate_asa([(100, 0.9), (150, 0.92)], None, 200) == (100, 0.9)
 
 
 def test_plot_connects_the_settings_of_one_method():

@@ -5,7 +5,7 @@ from functools import cache
 
 import numpy as np
 import pytest
-from scipy.stats import sem
+from scipy.stats import sem, ttest_1samp
 
 from lib.cli import REPO_ROOT
 
@@ -21,7 +21,6 @@ JHMDB = columns(["jhmdb"], "object IoU at", [10, 50])
 SUPERPIXELS = columns(BOTH, "object IoU at", [10, 50, 200])
 CLICKS = columns(BOTH, "IoU after click", [1, 3, 5])
 PROPAGATION = [(dataset, measure) for dataset in BOTH for measure in "JF"]
-HEADLINE = JHMDB + columns(BOTH, "object IoU at", [50])
 
 # Each table has its columns, and the text with which the title of each method's row ends.
 MODELS = {"fast": "`fast`", "control": "control", "fast_flow": "`fast_flow`"}
@@ -74,18 +73,24 @@ def test_the_rows_of_the_manual(table):
 
 def test_the_rows_of_the_readme():
     page = (REPO_ROOT / "README.md").read_text("utf-8").replace("**", "")
-    titles = {"SLIC": "SLIC", **MODELS, "control": "without motion", GAIN: "over the control"}
+    titles = {"SLIC": "SLIC", **MODELS, "control": "without motion"}
     for method, title in titles.items():
-        cells = [format_cell(*column, method) for column in HEADLINE]
-        cells = cells if method == GAIN else [cell.split()[0] for cell in cells]
+        cells = [format_cell(*column, method).split()[0] for column in JHMDB]
         assert f"{title} | {' | '.join(cells)} |\n" in page, (method, cells)
+    assert " and ".join(format_cell(*column, GAIN).removeprefix("+") for column in JHMDB) in page
+
+
+def test_the_loss_on_visal():
+    gains = read_gains("visal", "object IoU at 200")
+    assert ttest_1samp(gains, 0).pvalue < 0.05
+    assert f"loss in {np.sum(gains < 0)} of the 17 videos" in (REPO_ROOT / "docs/results.md").read_text("utf-8")
 
 
 def test_the_median_gain_and_the_titles_that_gain():
     page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
     coarse, fine = (read_gains(*column) for column in JHMDB)
     assert f"| median gain | {np.median(coarse):+.3f} | {np.median(fine):+.3f} |" in page
-    assert f"| titles that gain | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
+    assert f"| source videos that improve, of 219 | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
 
 
 @pytest.mark.parametrize(
