@@ -64,14 +64,14 @@ FELZENSZWALB = FunctionMethod("felzenszwalb", _label_with_felzenszwalb, {}).with
     sigma=1, min_size_factor=0.1
 )
 
-# These settings were tuned for the object IoU at each number of superpixels; see README.md.
+# The settings for 10 and 50 superpixels were tuned for the object IoU on J-HMDB; see README.md.
 VIDEO_SLIC = {
     10: TUNED_SLIC.with_options(compactness=10, sigma=2, min_size_factor=0.1, chroma=1),
     50: TUNED_SLIC.with_options(compactness=20, sigma=1, min_size_factor=0.1, chroma=1),
     200: TUNED_SLIC,
 }
-# These settings were tuned for the SA3D of 200 supervoxels on Xiph.
-SLIC_3D = {"compactness": 20, "sigma": 0.5, "min_size_factor": 0.1, "chroma": 2.5, "frame_distance": 1}
+# These settings had the best SA3D of a few that were tried for 200 supervoxels on Xiph.
+SLIC_3D = {"compactness": 20, "sigma": 0.5, "min_size_factor": 0.1, "chroma": 1, "frame_distance": 1}
 
 
 def slic_3d(

@@ -1,9 +1,9 @@
-"""The benchmarks of the curves, the RGB ablation and narrow superpixels run on a miniature BSDS500."""
+"""The benchmarks of the curves, the RGB ablation, batches and narrow superpixels run on a miniature BSDS500."""
 
 import numpy as np
 import pytest
 
-from benchmarks import benchmark_ablation, benchmark_curves, benchmark_narrow
+from benchmarks import benchmark_ablation, benchmark_batches, benchmark_curves, benchmark_narrow
 from lib.evaluation.methods import GRID, FunctionMethod
 
 pytestmark = pytest.mark.benchmark
@@ -41,6 +41,14 @@ def test_every_ablation_changes_the_superpixels(bsds_root, capsys):
     rows = benchmark_ablation.main([f"--bsds_root={bsds_root}", "--nspix=12"])
     assert len(np.unique([row["compactness"] for row in rows])) == 5
     assert "without the boundary detector" in capsys.readouterr().out
+
+
+def test_batches_are_compared_with_a_tuned_slic_at_the_same_number(bsds_root, capsys, monkeypatch):
+    monkeypatch.setattr(benchmark_batches, "ROWS", {"32": {"side": 32, "n_spixels": 16}})
+    (row,) = benchmark_batches.main([f"--bsds_root={bsds_root}", "--n_rounds=1"]).values()
+    assert "best for 16 superpixels" in capsys.readouterr().out
+    assert row["its superpixels"] == pytest.approx(16, rel=0.1)
+    assert min(row["ASA"], row["ASA of tuned SLIC"]) > 0.9
 
 
 def test_the_faster_settings_are_compared_at_the_same_number(bsds_root, capsys, monkeypatch):
