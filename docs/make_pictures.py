@@ -1,6 +1,6 @@
 """Make the figures of the README and of docs/. The images are credited in benchmarks/README.md.
 
-python -m docs.make_pictures --davis_root DAVIS2016 --davis2017_root DAVIS2017
+python -m docs.make_pictures --davis_root DAVIS2016
 """
 
 import argparse
@@ -29,7 +29,7 @@ import inference_base_model
 import propagate_masks
 import segment
 import train_base_model
-from benchmarks.baselines import best_slic
+from benchmarks.baselines import VIDEO_SLIC
 from benchmarks.benchmark_extra_channels import Sample, read_frame, read_gray
 from benchmarks.control import Control
 from demo import make_cells
@@ -50,12 +50,15 @@ from lib.runtime.defaults import (
     SHIPPED_WEIGHTS,
 )
 from lib.segmenter import Segmenter
+from lib.training.curves import draw_training
 from lib.training.motion_targets import N_MOTION_FEATURES
+from lib.training.run_folder import read_log
 
 DOCS_DIR = Path(__file__).parent
 DEMO_DIR = REPO_ROOT / "demo"
 HORSE_VIDEO = DEMO_DIR / "horse.mp4"
 DAVIS_SCORES = REPO_ROOT / "benchmarks/results/davis.csv"
+TRAINING_LOGS = REPO_ROOT / "benchmarks/results/training"
 CONTROL_WEIGHTS = REPO_ROOT / "benchmarks/control.pth"
 
 GAP = 6  # pixels between two panels
@@ -74,9 +77,9 @@ MOVING_ELLIPSES = {(95, 165): (0, 2), (105, 270): (2, 0), (165, 255): (0, -2), (
 ELLIPSE_RADII = 48, 72
 DETAIL_SIZE = 1.3  # relative to the bounding box of the object
 TRACKED_FRAMES, TRACKING_OPTIONS = (0, 14, 28), "--flow --temporal --nspix 20 --overlay label_colors"
-# One of the two middle videos among the eight of DAVIS 2017 val with several objects, by the J&F of
-# `fast_flow` in benchmarks/results/propagation.csv.
-MEDIAN_VIDEO, N_SUPERVOXELS = "soapbox", 20
+# One of the two middle videos of DAVIS 2016 val, by the J of all moving objects in
+# benchmarks/results/propagation.csv.
+MEDIAN_VIDEO, N_SUPERVOXELS = "libby", 20
 HANDLEBAR = slice(65, 245), slice(315, 615)  # rows and columns of the motorcycle image
 MIN_MOTORCYCLE_DISPARITY = 40  # pixels; separates the motorcycle from the shelves within HANDLEBAR
 COMPACTNESS_OPTIONS = {"pos_scale": (2, 30), "pos_scale_dist": (0.25, 4), "merge_pos_scale": (0, 4)}
@@ -232,18 +235,17 @@ def make_video() -> None:
 
 
 def make_animation(davis_root: Path) -> None:
-    """Make `video.webp`: a DAVIS 2017 video next to the overlays of its supervoxels and propagated masks."""
+    """Make `video.webp`: a DAVIS video next to the overlays of its supervoxels and its moving objects."""
     video = find_davis(davis_root.resolve()) / "JPEGImages/480p" / MEDIAN_VIDEO
-    first_mask = find_davis(davis_root.resolve()) / "Annotations/480p" / MEDIAN_VIDEO / "00000.png"
     sources = {
         "Input": video,
         f"{N_SUPERVOXELS} supervoxels": Path("supervoxels.mp4"),
-        "Masks propagated from the first frame": Path("propagated/overlay.mp4"),
+        "Moving objects, without annotation": Path("moving/overlay.mp4"),
     }
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         options = ["--flow", f"--supervoxels={N_SUPERVOXELS}", "--overlay=label_colors"]
         segment.main([str(video), *options, "--out=supervoxels.mp4"])
-        propagate_masks.main([str(video), f"--labels={first_mask}"])
+        propagate_masks.main([str(video), "--moving_objects", "--out_dir=moving"])
         rows = []
         for frames in zip(*(open_video(path).read() for path in sources.values()), strict=True):
             rows.append(_named_row(dict(zip(sources, frames, strict=True)), ANIMATED_SHAPE))
@@ -259,6 +261,12 @@ def save_animation(frames: Sequence[np.ndarray], path: Path) -> None:
             break
 
 
+def make_curves() -> None:
+    """Make a figure such as `curves_scratch.png` from each stored log of a training run."""
+    for file in TRAINING_LOGS.glob("*.jsonl"):
+        draw_training(read_log(file), DOCS_DIR / f"curves_{file.stem}.png", "asa")
+
+
 def make_accuracy_time() -> None:
     """Make `accuracy_time.png` from the table of `benchmarks.benchmark_methods` in results.md."""
     rows = read_table((DOCS_DIR / "results.md").read_text(encoding="utf-8"), "## Accuracy and time")
@@ -270,7 +278,7 @@ def make_accuracy_time() -> None:
             name += " (ours)"
         elif abs(int(row["superpixels"]) / n_spixels - 1) > 0.05:  # ASA depends on the number
             name += f" ({row['superpixels']} superpixels)"
-        points[name] = float(row["seconds"]), float(row["ASA"])
+        points[name] = float(row["time / SLIC"]), float(row["ASA"])
     y_label = f"ASA on BSDS500, {n_spixels} superpixels"
     curve = [name for name in points if name.split()[0] == DEFAULT_MODEL]
     figure = plot_accuracy_time(points, highlighted=f"{DEFAULT_MODEL} (ours)", y_label=y_label, curve=curve)
@@ -280,7 +288,7 @@ def make_accuracy_time() -> None:
 def plot_accuracy_time(
     points: Mapping[str, tuple[float, float]], *, highlighted: str, y_label: str, curve: Sequence[str] = ()
 ) -> Figure:
-    """Plot a labeled point (seconds, accuracy) for each method on a logarithmic time axis.
+    """Plot a labeled point (time, accuracy) for each method on a logarithmic time axis.
 
     A line connects the points that `curve` names, which are settings of the `highlighted` method.
     """
@@ -301,7 +309,7 @@ def plot_accuracy_time(
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter("")
-    axes.set_xlabel("Seconds per 854x480 frame on a CPU (log scale)", fontsize=12)
+    axes.set_xlabel("CPU time relative to the untuned SLIC (log scale)", fontsize=12)
     axes.set_ylabel(y_label, fontsize=12)
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(color="0.9")
@@ -378,7 +386,7 @@ def make_compactness() -> None:
 
 def _slic(image_rgb: np.ndarray, n_spixels: int) -> np.ndarray:
     """Return the labels of SLIC, with its best settings."""
-    return best_slic(n_spixels).segment(SegmentedImage("image", image_rgb, []), [Setting(n_spixels)])[0]
+    return VIDEO_SLIC[n_spixels].segment(SegmentedImage("image", image_rgb, []), [Setting(n_spixels)])[0]
 
 
 def _frame_object(mask: np.ndarray) -> tuple[slice, ...]:
@@ -436,11 +444,10 @@ def _save(figure: np.ndarray, name: str) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    for option, year in (("--davis_root", 2016), ("--davis2017_root", 2017)):
-        parser.add_argument(option, type=existing_dir, required=True, help=f"folder of DAVIS {year}")
+    parser.add_argument("--davis_root", type=existing_dir, required=True, help="folder of DAVIS 2016")
     args = parser.parse_args()
     make_comparisons(args.davis_root)
-    make_animation(args.davis2017_root)
+    make_animation(args.davis_root)
     make_embedding()
     make_rims()
     make_adaptation()
@@ -449,3 +456,4 @@ if __name__ == "__main__":
     make_known_objects()
     make_compactness()
     make_accuracy_time()
+    make_curves()

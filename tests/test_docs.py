@@ -28,6 +28,8 @@ FOREIGN_OPTIONS = {
         "--shutdown_timeout",
         "--shm-size",
         "--index-url",
+        "--no-build-isolation",
+        "--method",
         "--signal",
         "--train",
         "--size",

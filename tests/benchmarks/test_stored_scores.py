@@ -83,7 +83,9 @@ def test_the_rows_of_the_readme():
 def test_the_loss_on_visal():
     gains = read_gains("visal", "object IoU at 200")
     assert ttest_1samp(gains, 0).pvalue < 0.05
-    assert f"loss in {np.sum(gains < 0)} of the 17 videos" in (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    assert f"loss in {np.sum(gains < 0)} of the 17 videos" in (REPO_ROOT / "docs/results.md").read_text(
+        "utf-8"
+    )
 
 
 def test_the_median_gain_and_the_titles_that_gain():

@@ -60,7 +60,7 @@ def test_plot_shows_the_table_of_the_benchmark(tmp_path, monkeypatch):
         {"fast": "`fast`", "slic": "SLIC", "seeds": "SEEDS"},
         counts={"fast": 200, "slic": 195, "seeds": 150},
         asa={"fast": 0.96, "slic": 0.93, "seeds": 0.92},
-        seconds={"fast": [0.1], "slic": [0.3], "seeds": [0.04]},
+        seconds={"fast": [0.1], "slic": [0.2], "seeds": [0.04]},
     )
     page = f"| another |\n| --- |\n| table |\n\n## Accuracy and time\n\nText.\n\n{table}\n"
     (tmp_path / "results.md").write_text(page)
@@ -70,7 +70,7 @@ def test_plot_shows_the_table_of_the_benchmark(tmp_path, monkeypatch):
     make_pictures.make_accuracy_time()
     (axes,) = figures[0].axes
     assert axes.get_xscale() == "log"
-    points = {"fast (ours)": (0.1, 0.96), "SLIC": (0.3, 0.93), "SEEDS (150 superpixels)": (0.04, 0.92)}
+    points = {"fast (ours)": (0.5, 0.96), "SLIC": (1, 0.93), "SEEDS (150 superpixels)": (0.2, 0.92)}
     assert {text.get_text(): text.xy for text in axes.texts} == points
     assert [text.get_weight() for text in axes.texts] == ["bold", "normal", "normal"]
 
