@@ -1,4 +1,4 @@
-"""The benchmarks of the curves, the RGB ablation, batches and narrow superpixels run on a miniature BSDS500."""
+"""The benchmarks of curves, ablations, batches and narrow superpixels run on a miniature BSDS500."""
 
 import numpy as np
 import pytest
