@@ -11,7 +11,7 @@ from skimage.segmentation import felzenszwalb
 from lib.evaluation.methods import MOST_TRIES, N_TRIES, TUNED_SLIC, FunctionMethod, match_count
 from lib.runtime.errors import need
 
-# The build of fast-slic imports NumPy without declaring it, so it fails in an isolated environment.
+# The build of fast-slic fails in an isolated environment: https://github.com/Algy/fast-slic/issues/34
 INSTALL_FAST_SLIC = "pip install cython wheel && pip install --no-build-isolation fast-slic"
 
 COUNT_TOLERANCE = 0.02  # Numbers of superpixels that differ by at most this fraction count as equal.
