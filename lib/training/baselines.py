@@ -10,6 +10,9 @@ from model import CompositeSSNModel, SuperpixelModel
 # A replication of `fast` may have this much less ASA. The held-out images favor `fast`, which trained on
 # them, by about 0.001. Untrained features lose about 0.005.
 _REPLICATION_TOLERANCE = 0.002
+# The detector of `fast` also trained on the held-out images. A new detector that is as good on its own
+# training images loses another 0.0016 ± 0.0004 on them.
+_NEW_DETECTOR_TOLERANCE = 0.004
 
 
 @dataclass(frozen=True)
@@ -33,12 +36,14 @@ def choose_baselines(
     base: SuperpixelModel | None = None,
     with_default_flow: bool = False,
     replicates_default: bool = False,
+    has_new_detector: bool = False,
 ) -> list[Baseline]:
     """Return the baselines of a run that trains `model`. The first one wins a tie.
 
     They are the `initial` model if the run has one, the `base` of a composite without and with the extra
     channels, and `fast_flow` if `with_default_flow`. Any other run is compared with the default model, which
-    it only has to match if it `replicates_default`. A pretrained model whose file is missing is omitted.
+    it only has to match if it `replicates_default`. The margin of a match is wider if the run
+    `has_new_detector` instead of a pretrained one. A pretrained model whose file is missing is omitted.
     """
     baselines = []
     if initial is not None:
@@ -49,6 +54,8 @@ def choose_baselines(
     if with_default_flow and DEFAULT_COMPOSITE_WEIGHTS.exists():
         baselines.append(Baseline(DEFAULT_COMPOSITE_WEIGHTS, name=DEFAULT_FLOW_MODEL))
     if not baselines and DEFAULT_BASE_WEIGHTS.exists():
-        tolerance = _REPLICATION_TOLERANCE if replicates_default else None
+        tolerance = None
+        if replicates_default:
+            tolerance = _NEW_DETECTOR_TOLERANCE if has_new_detector else _REPLICATION_TOLERANCE
         baselines.append(Baseline(DEFAULT_BASE_WEIGHTS, name=DEFAULT_MODEL, tolerance=tolerance))
     return baselines

@@ -150,6 +150,18 @@ def test_the_verdict_says_whether_a_run_matches_fast(caplog):
         assert advise(args, run).startswith(advice)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "margin"),
+    [("scratch", 0.004), ("cpu --contour_crops 1 --detector none", 0.004), ("cpu --contour_crops 1", 0.002)],
+)
+@pytest.mark.usefixtures("random_backbone")
+def test_a_new_detector_widens_the_margin_of_a_match(options, margin, caplog):
+    train(f"--train_iter 1 --recipe {options}")
+    train_base_model.main(["--resume=log/last_model.pth"])
+    assert caplog.text.count(f"a match needs at least -{margin}") == 2
+
+
 @pytest.mark.parametrize(("script", "data"), SCRIPTS)
 @pytest.mark.parametrize("options", ["", "--recipe cpu", "--train_iter 9"])
 def test_the_default_length_gives_a_command_before_any_data_is_read(script, data, options, caplog):
