@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from skimage.segmentation import felzenszwalb
 
-from lib.evaluation.methods import MOST_TRIES, N_TRIES, TUNED_SLIC, FunctionMethod, match_count
+from lib.evaluation.methods import MOST_TRIES, N_TRIES, TUNED_SLIC, FunctionMethod
 from lib.runtime.errors import need
 
 # The build of fast-slic fails in an isolated environment: https://github.com/Algy/fast-slic/issues/34
@@ -64,22 +64,22 @@ FELZENSZWALB = FunctionMethod("felzenszwalb", _label_with_felzenszwalb, {}).with
     sigma=1, min_size_factor=0.1
 )
 
-# The settings for 10 and 50 superpixels were tuned for the object IoU on J-HMDB; see README.md.
+# These settings were tuned for the object IoU, on J-HMDB for 10 and 50 superpixels, and on DAVIS for 200.
 VIDEO_SLIC = {
     10: TUNED_SLIC.with_options(compactness=10, sigma=2, min_size_factor=0.1, chroma=1),
     50: TUNED_SLIC.with_options(compactness=20, sigma=1, min_size_factor=0.1, chroma=1),
-    200: TUNED_SLIC,
+    200: TUNED_SLIC.with_options(compactness=20, sigma=0.5, min_size_factor=0.1, chroma=2.5),
 }
-# These settings had the best SA3D of a few that were tried for 200 supervoxels on Xiph.
-SLIC_3D = {"compactness": 20, "sigma": 0.5, "min_size_factor": 0.1, "chroma": 1, "frame_distance": 1}
+# These settings were tuned for the SA3D of 200 supervoxels on Xiph.
+SLIC_3D = {"compactness": 10, "sigma": 0.5, "min_size_factor": 0.025, "chroma": 2.5, "frame_distance": 0.25}
 
 
 def slic_3d(
-    images: np.ndarray, n_labels: int, *, sigma: float, frame_distance: float, **options: float
+    images: np.ndarray, n_requested: int, *, sigma: float, frame_distance: float, **options: float
 ) -> np.ndarray:
-    """Return about `n_labels` supervoxels of SLIC for a video (T, H, W, 3).
+    """Return the supervoxels of SLIC for a video (T, H, W, 3). Their number can be far from the request.
 
     `sigma` smooths only within frames. Adjacent frames are `frame_distance` pixels apart.
     """
     method = TUNED_SLIC.with_options(sigma=(0, sigma, sigma), spacing=(frame_distance, 1, 1), **options)
-    return match_count(lambda n_requested: method.label(images, n_requested), n_labels, MOST_TRIES)
+    return method.label(images, n_requested)

@@ -73,9 +73,10 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     args = build_parser().parse_args(argv)
     classes, results = find_classes(FolderDataset(args.data_root)), {}
     for name, weights in {"SLIC": "none", "fast": DEFAULT_BASE_WEIGHTS, "adapted": args.weights}.items():
-        reader = FeatureReader(Segmenter.from_checkpoint(weights), SPIXEL_SIZE, DEFAULT_READER)
         if name == "SLIC":
-            reader = open_slic_reader(FolderDataset(args.data_root / "train"))
+            reader: FeatureReader = open_slic_reader(FolderDataset(args.data_root / "train"))
+        else:
+            reader = FeatureReader(Segmenter.from_checkpoint(weights), SPIXEL_SIZE, DEFAULT_READER)
         _, (ious, of_classes) = fit_and_evaluate(reader, classes, weights)
         matches = sum(of_classes.values(), np.zeros(3, int))
         results[name] = float(np.nanmean([iou for each, iou in ious.items() if each != "background"]))

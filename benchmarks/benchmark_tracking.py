@@ -1,9 +1,9 @@
 """Compare supervoxels with tracked superpixels, 3D SLIC, GBH and SWA on Xiph, and with tracks on DAVIS 2016.
 
 The metrics are those of Xu and Corso, "Evaluation of Super-voxel Methods for Early Video Processing", CVPR
-2012. LIBSVX includes their results, which are interpolated at the number of supervoxels. The length is the
-mean number of frames in which a label occurs, and the pieces are its connected components in such a frame.
-See convert_videos.py for the downloads.
+2012. LIBSVX includes their results. These and the results of 3D SLIC are interpolated at the number of
+supervoxels. The length is the mean number of frames in which a label occurs, and the pieces are its connected
+components in such a frame. See convert_videos.py for the downloads.
 
     python -m benchmarks.benchmark_tracking --svxbench svxbench --nspix 75 170
     python -m benchmarks.benchmark_tracking --davis DAVIS2016/DAVIS --nspix 200
@@ -18,9 +18,9 @@ from pathlib import Path
 import numpy as np
 from scipy.io import loadmat
 
-from benchmarks.baselines import SLIC_3D, slic_3d
+from benchmarks.baselines import SLIC_3D
 from benchmarks.convert_videos import Video, read_videos
-from benchmarks.scoring import score_volume
+from benchmarks.scoring import score_slic_3d, score_volume
 from benchmarks.whole_videos import connect, track
 from lib.cli.types import existing_dir, positive_int
 from lib.files.images import read_image
@@ -34,15 +34,14 @@ Scores = dict[str, float]
 
 
 def label_xiph(
-    video: Video, images: np.ndarray, n_spixels: Sequence[int], counts: Sequence[int]
+    video: Video, n_spixels: Sequence[int], counts: Sequence[int]
 ) -> Iterator[tuple[str, np.ndarray]]:
-    """Yield the name and the labels of each method that is run on Xiph."""
+    """Yield the name and the labels of our tracks and supervoxels on Xiph."""
     graph = connect("fast", video)
     for count in n_spixels:
         yield f"tracks of {count} superpixels", track("fast", video, count)
     for count in counts:
         yield f"{count} supervoxels", graph.supervoxels(count)
-        yield f"3D SLIC at {count}", slic_3d(images, count, **SLIC_3D)
 
 
 def label_davis(video: Video, n_spixels: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
@@ -91,11 +90,13 @@ def main(argv: Sequence[str] | None = None) -> dict[str, Scores]:
         if args.davis:
             methods = label_davis(video, args.nspix)
         else:
-            methods = label_xiph(video, images, args.nspix, args.supervoxels)
+            methods = label_xiph(video, args.nspix, args.supervoxels)
             for peer, count in product(PEERS, args.supervoxels):
                 rows[f"{peer.upper()} at {count}"].append(
                     read_published(args.svxbench, peer, video.name, count)
                 )
+            for count in args.supervoxels:
+                rows[f"3D SLIC at {count}"].append(score_slic_3d(images, gt_labels, count, **SLIC_3D))
         for method, labels in methods:
             rows[method].append(score_volume(labels, gt_labels, images))
 

@@ -7,7 +7,7 @@ import numpy as np
 from skimage.measure import label
 from tqdm import tqdm
 
-from benchmarks.baselines import COUNT_TOLERANCE
+from benchmarks.baselines import COUNT_TOLERANCE, slic_3d
 from benchmarks.convert_videos import VOID_LABEL
 from lib.evaluation.evaluate import score_images
 from lib.evaluation.methods import Method, Setting
@@ -15,6 +15,9 @@ from lib.evaluation.tables import Row, mean, summarize, to_rows
 from lib.metrics import score_label_maps
 from lib.metrics.video import VideoMetrics
 from lib.runtime.notices import hides_progress
+
+_MAX_3D_TRIES = 6
+_MIN_3D_FACTOR = 1.25  # A smaller change of the request often gives the same grid.
 
 
 def mean_scores(runs: Sequence[tuple[Method, Setting]], dataset: Any, metrics: Sequence[str]) -> list[Row]:
@@ -60,3 +63,24 @@ def score_volume(labels: np.ndarray, gt_labels: np.ndarray, images: np.ndarray) 
         n_pieces += label(frame_labels, background=-1, connectivity=1).max()
     scores = metrics.result()
     return {**scores, "length": scores["tex"] * len(images), "pieces": n_pieces / sum(metrics.n_spixels)}
+
+
+def score_slic_3d(
+    images: np.ndarray, gt_labels: np.ndarray, n_labels: int, **settings: float
+) -> dict[str, float]:
+    """Return the scores of `score_volume` for 3D SLIC, interpolated linearly to `n_labels`.
+
+    A grid in three dimensions offers only a few numbers of labels, so the request changes until two results
+    enclose `n_labels`. If they never do, the closest result counts, with its own number.
+    """
+    request, tries = float(n_labels), {}
+    for _ in range(_MAX_3D_TRIES):
+        scores = score_volume(slic_3d(images, max(1, round(request)), **settings), gt_labels, images)
+        tries[scores["n_labels"]] = scores
+        if min(tries) <= n_labels <= max(tries):
+            break
+        factor = n_labels / scores["n_labels"]
+        request *= max(factor, _MIN_3D_FACTOR) if factor > 1 else min(factor, 1 / _MIN_3D_FACTOR)
+    counts = sorted(tries)
+    curves = {name: [tries[count][name] for count in counts] for name in scores}
+    return {name: float(np.interp(n_labels, counts, curve)) for name, curve in curves.items()}

@@ -26,9 +26,9 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from benchmarks.baselines import FAST_SLIC, FELZENSZWALB, SLIC_3D, slic_3d
+from benchmarks.baselines import FAST_SLIC, FELZENSZWALB, SLIC_3D
 from benchmarks.convert_videos import list_jhmdb, read_videos, unpack_jhmdb
-from benchmarks.scoring import measure_metric, score_volume
+from benchmarks.scoring import measure_metric, score_slic_3d
 from lib import cli
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.base import SegmentedImage
@@ -111,9 +111,7 @@ def tune_slic_3d(source: Path, n_labels: int) -> Settings:
         videos.append((images, np.stack([video.read_labels(idx)[::2, ::2] for idx in indices])))
 
     def measure(settings: Settings) -> tuple[float, float]:
-        rows = [
-            score_volume(slic_3d(images, n_labels, **settings), truth, images) for images, truth in videos
-        ]
+        rows = [score_slic_3d(images, truth, n_labels, **settings) for images, truth in videos]
         n_measured, sa3d = np.mean([(row["n_labels"], row["sa3d"]) for row in rows], axis=0)
         return n_measured, sa3d
 

@@ -53,8 +53,10 @@ def test_each_size_and_count_gets_the_ratio_to_slic(bsds_root, capsys, monkeypat
     assert read_rows(capsys.readouterr().out) == expected
 
 
-def test_the_tuned_slic_is_that_of_the_evaluation_script():
-    assert benchmark_methods.load_method("tuned-slic").label is TUNED_SLIC.label
+def test_the_tuned_slic_gives_the_labels_of_the_evaluation_script():
+    image, settings = SegmentedImage("coffee", coffee()[::6, ::6], []), [Setting(30)]
+    labels = benchmark_methods.load_method("tuned-slic").segment(image, settings)
+    np.testing.assert_array_equal(labels, TUNED_SLIC.segment(image, settings))
 
 
 def test_ratios_are_taken_in_pairs():

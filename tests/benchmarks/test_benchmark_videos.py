@@ -14,6 +14,7 @@ from benchmarks import (
     benchmark_propagation,
     benchmark_tracking,
     convert_videos,
+    tune_baselines,
 )
 from demo import make_videos
 from helpers import make_texture, write_frames
@@ -195,3 +196,11 @@ def test_davis_2017_is_averaged_over_objects(tmp_path):
     assert summary["J of videos"] == pytest.approx((1 + 2 / 3) / 2)
     # Within one pixel, 12 pixels of two sides and 2 of a third one match, of 80 in each boundary.
     assert summary["F"] == pytest.approx((1 + 1 + 26 / 80) / 3)
+
+
+def test_the_search_on_xiph_compares_settings_at_equal_numbers(tmp_path, capsys):
+    write_xiph(tmp_path, 3)
+    tune_baselines.main(["xiph", str(tmp_path), "--nspix=40"])
+    *tries, best = capsys.readouterr().out.splitlines()
+    assert {line.partition(" with ")[2] for line in tries} == {"40.0 superpixels"}
+    assert "frame_distance" in best

@@ -4,10 +4,11 @@ import numpy as np
 import pytest
 
 from benchmarks import tune_baselines
-from benchmarks.baselines import FELZENSZWALB, SLIC_3D, slic_3d
-from benchmarks.scoring import measure_metric
+from benchmarks.baselines import FELZENSZWALB, SLIC_3D
+from benchmarks.scoring import measure_metric, score_slic_3d
 from lib.datasets.base import SegmentedImage
 from lib.evaluation.methods import TUNED_SLIC
+from lib.files.images import read_image
 from scenes import make_clip
 
 pytestmark = pytest.mark.benchmark
@@ -47,13 +48,31 @@ def test_tuning_smooths_a_noisy_image(method):
     assert measure_metric(tuned, images, 20)[1] > measure_metric(start, images, 20)[1]
 
 
-def test_3d_slic_gives_about_the_requested_number():
-    frames = np.stack(make_clip(4)[0])
-    labels = slic_3d(frames, 30, **SLIC_3D)
-    assert labels.shape == frames.shape[:3]
-    assert len(np.unique(labels)) == pytest.approx(30, rel=0.25)
+def test_3d_slic_is_evaluated_at_exactly_the_requested_number():
+    frames, masks = make_clip(4)
+    few, many = (score_slic_3d(frames, masks.astype(int), count, **SLIC_3D) for count in (11, 83))
+    assert (few["n_labels"], many["n_labels"]) == pytest.approx((11, 83))
+    assert few["ev3d"] < many["ev3d"]
+    assert many["sa3d"] > 0.9
+
+
+def test_3d_slic_is_not_extrapolated():
+    frames, masks = make_clip(2, (4, 6))
+    assert score_slic_3d(frames, masks.astype(int), 500, **SLIC_3D)["n_labels"] <= masks.size
 
 
 def test_the_command_prints_the_best_settings(bsds_root, capsys):
     tune_baselines.main(["bsds", str(bsds_root), "--nspix=12"])
     assert "best for 12 superpixels: {'compactness'" in capsys.readouterr().out
+
+
+def test_the_search_on_davis_halves_the_training_frames(davis_root):
+    for folder in davis_root.glob("DAVIS/*/480p"):
+        (folder / "car").rename(folder / "boat")
+        (folder / "dogs").rename(folder / "blackswan")  # a validation video
+    (davis_root / "DAVIS/ImageSets/480p").mkdir(parents=True)
+    (davis_root / "DAVIS/ImageSets/480p/trainval.txt").write_text("boat\nblackswan\n")
+    frames = list(tune_baselines.read_davis(davis_root))
+    assert [frame.name for frame in frames] == ["boat/00000", "boat/00001"]
+    halved = read_image(davis_root / "DAVIS/JPEGImages/480p/boat/00000.jpg")[::2, ::2]
+    assert frames[0].image_rgb.shape[:2] == frames[0].annotations[0].shape == halved.shape[:2]
