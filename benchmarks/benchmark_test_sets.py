@@ -1,4 +1,4 @@
-"""Evaluate superpixels, clicks and mask propagation on the test videos of SegTrack v2 or ViSal.
+"""Evaluate superpixels, clicks, mask propagation and moving objects on SegTrack v2 or ViSal.
 
 The protocol is fixed, so it has no options. See convert_videos.py for the downloads.
 
@@ -8,6 +8,8 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 - Clicks select each visible object of the same frames, at 200 superpixels, as in benchmark_clicks.py.
 - The first mask is propagated, and J and F cover all other annotated frames, including the last one.
   An object that is rightly absent scores 1.
+- The moving objects are found without a mask, and evaluated as one foreground, as in
+  benchmark_propagation.py. The threshold on the motion is the one that was tuned on DAVIS 2016.
 
 Scores are averaged over the objects of a frame, then over the frames of a video, and then over the videos.
 Standard errors treat each video as one sample. Those of the differences to `fast_flow` are paired.
@@ -28,7 +30,14 @@ from benchmarks.baselines import VIDEO_SLIC
 from benchmarks.benchmark_clicks import click_and_score
 from benchmarks.benchmark_extra_channels import Sample, read_frame
 from benchmarks.benchmark_predecessor import load_predecessor
-from benchmarks.benchmark_propagation import boundary_measure, copy, region_similarity
+from benchmarks.benchmark_propagation import (
+    MOTION_THRESHOLD,
+    boundary_measure,
+    copy,
+    region_similarity,
+    score_foreground,
+    threshold_motion,
+)
 from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
 from benchmarks.whole_videos import connect
@@ -39,7 +48,7 @@ from lib.encoding.motion import remove_camera_motion
 from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
-from ssn_superpixels import InputError, Segmenter, Superpixels
+from ssn_superpixels import InputError, Segmenter, Superpixels, VideoGraph
 
 FLOW_MODEL = "fast_flow"
 MAX_FRAMES = 20
@@ -114,20 +123,34 @@ def score_clicks(sample: Sample, models: Mapping[str, Segmenter]) -> Iterator[Sc
             yield name, f"IoU after click {n_clicks}", mean(ious[n_clicks - 1] for ious in curves)
 
 
-def score_propagation(video: Video) -> Iterator[Score]:
+def score_propagation(video: Video, graph: VideoGraph) -> Iterator[Score]:
     """Yield the mean J and F of the objects of the first mask, in each later annotated frame."""
     first, *later = sorted(video.masks)
     given = video.read_labels(first)
     objects = np.setdiff1d(given, 0)
     results = {
         "copying": copy(video, first, given),
-        FLOW_MODEL: connect(FLOW_MODEL, video).propagate({first: given}),
+        FLOW_MODEL: graph.propagate({first: given}),
     }
     for idx in later:
         truth = video.read_labels(idx)
         for name, masks in results.items():
             for measure, compare in (("J", region_similarity), ("F", boundary_measure)):
                 yield name, measure, mean(compare(masks[idx] == label, truth == label) for label in objects)
+
+
+def score_moving_objects(video: Video, graph: VideoGraph) -> Iterator[Score]:
+    """Yield J and F of all moving objects together, of the first one, and of a threshold on the motion."""
+    labels = graph.moving_objects()
+    foregrounds = {
+        FLOW_MODEL: labels > 0,
+        "first object": labels == 1,
+        "motion threshold": threshold_motion(graph, MOTION_THRESHOLD),
+    }
+    for name, masks in foregrounds.items():
+        for j, f in score_foreground(video, masks).values():
+            yield name, "J without a mask", j
+            yield name, "F without a mask", f
 
 
 def score_speed(sample: Sample) -> Score:
@@ -159,7 +182,9 @@ def score_video(
         scores += score_superpixels(sample, models, predecessors)
         scores += score_clicks(sample, models)
         scores.append(score_speed(sample))
-    scores += score_propagation(video)
+    graph = connect(FLOW_MODEL, video)
+    scores += score_propagation(video, graph)
+    scores += score_moving_objects(video, graph)
     return average_frames(video.name, scores)
 
 

@@ -8,7 +8,7 @@ from PIL import Image
 
 from benchmarks import benchmark_test_sets as benchmark, convert_videos
 from helpers import fails_with
-from scenes import make_clip
+from scenes import make_clip, make_two_disks
 
 SHAPE = 40, 60
 
@@ -106,6 +106,18 @@ def test_every_method_and_task_is_written_to_the_scores(tmp_path):
     assert scores["predecessor", "superpixels at 53"] == pytest.approx(53, rel=0.15)
     assert scores["fast_flow", "IoU after click 5"] > 0.85
     assert scores["fast_flow", "J"] > scores["copying", "J"]
+
+
+@pytest.mark.slow
+def test_the_moving_objects_are_evaluated_as_one_foreground(tmp_path):
+    for idx, (frame, labels) in enumerate(zip(*make_two_disks(8), strict=True)):
+        save(frame, tmp_path / f"JPEGImages/disks/{idx:02}.png")
+        for label in (1, 2):
+            save(255 * (labels == label), tmp_path / f"GroundTruth/disks/{label}/{idx:02}.png")
+    (video,) = convert_videos.read_videos("segtrack", tmp_path)
+    scores = benchmark.score_moving_objects(video, benchmark.connect("fast_flow", video))
+    j = {method: score for method, measure, score in scores if measure == "J without a mask"}
+    assert j == pytest.approx({"fast_flow": 1, "first object": 0.5, "motion threshold": 1}, abs=0.1)
 
 
 def test_a_flow_model_is_rejected_as_the_control(tmp_path, capsys):

@@ -21,6 +21,7 @@ JHMDB = columns(["jhmdb"], "object IoU at", [10, 50])
 SUPERPIXELS = columns(BOTH, "object IoU at", [10, 50, 200])
 CLICKS = columns(BOTH, "IoU after click", [1, 3, 5])
 PROPAGATION = [(dataset, measure) for dataset in BOTH for measure in "JF"]
+MOVING_OBJECTS = [(dataset, f"{measure} without a mask") for dataset, measure in PROPAGATION]
 
 # Each table has its columns, and the text with which the title of each method's row ends.
 MODELS = {"fast": "`fast`", "control": "control", "fast_flow": "`fast_flow`"}
@@ -30,6 +31,10 @@ TABLES = {
     "superpixels": (SUPERPIXELS, {"SLIC": "SLIC", **MODELS, GAIN: "over<br>the control"}),
     "clicks": (CLICKS, MODELS),
     "propagation": (PROPAGATION, {"copying": "copying the mask", "fast_flow": "`fast_flow`"}),
+    "moving objects": (
+        MOVING_OBJECTS,
+        {"motion threshold": "on the motion", "first object": "first object", "fast_flow": "our objects"},
+    ),
 }
 
 
@@ -100,7 +105,7 @@ def test_the_median_gain_and_the_titles_that_gain():
 )
 def test_the_measured_counts_of_slic(dataset, title):
     row = f"| Measured number on {title} |"
-    for n_spixels in (10, 50):
+    for n_spixels in (10, 50) if dataset == "jhmdb" else (10, 50, 200):
         counts = read_scores(dataset)[f"superpixels at {n_spixels}", "SLIC"]
         row += f" {np.mean(list(counts.values())):.1f} |"
     assert row in (REPO_ROOT / "benchmarks/README.md").read_text("utf-8")
