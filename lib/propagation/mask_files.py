@@ -92,7 +92,8 @@ def propagate_masks(
             segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
         results = graph.iter_masks(keyframes.masks, VOID, partial=partial, corrected=edited)
-        _write_outputs(_show_progress("propagating", results, len(video)), keyframes, video, files, overlay)
+        results = _show_progress("propagating", results, len(video), "frame")
+        _write_outputs(results, keyframes, video, files, overlay)
     counts = f"{count_text(len(video), 'frame')}, {len(keyframes.masks)} of them annotated"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
     return files
@@ -125,7 +126,7 @@ def write_moving_objects(
             first, last, key = (frames[idx].stem for idx in (min(each.track), max(each.track), each.key_idx))
             logger.info("object %d: frames %s to %s, found in frame %s", label, first, last, key)
         stored = AnnotatedFrames({}, "P" if len(objects) < N_PALETTE_COLORS else "I;16", fill=0)
-        results = _show_progress("writing the masks", graph.iter_objects(objects), len(video))
+        results = _show_progress("writing the masks", graph.iter_objects(objects), len(video), "frame")
         _write_outputs(results, stored, video, files, overlay)
     counts = f"{count_text(len(video), 'frame')}, {count_text(len(objects), 'moving object')}"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
@@ -143,8 +144,8 @@ def write_mask(image: Image.Image, file: Path) -> None:
         image.save(temporary, "PNG", pnginfo=mark_mask(image, PROPAGATED))
 
 
-def _show_progress(stage: str, items: Iterable, n_items: int) -> Iterable:
-    return tqdm(items, stage, n_items, disable=hides_progress())
+def _show_progress(stage: str, items: Iterable, n_items: int, unit: str = "step") -> Iterable:
+    return tqdm(items, stage, n_items, unit=unit, disable=hides_progress())
 
 
 def _write_outputs(
