@@ -1,11 +1,14 @@
 """`VideoGraph.moving_objects` finds what moves, without an annotation."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from scipy.ndimage import affine_transform
 from skimage import data
 from skimage.draw import ellipse
 
+from lib.discovery.motion import resembles_parallax
 from lib.propagation.propagator import Propagator
 from lib.runtime.errors import InputError
 from scenes import make_two_disks
@@ -117,6 +120,32 @@ def test_passing_objects_get_their_own_labels_and_are_followed_only_while_they_a
     assert found.max() == 4
     assert min(match(found, truth)) > 0.75
     assert len(steps) < 4 * len(frames) / 2
+
+
+@pytest.mark.parametrize(
+    ("camera_speed", "relief", "own_speed", "is_parallax"),
+    [(6, 1, 2, True), (6, 1, 12, False), (6, 0, 2, False), (0, 1, 2, False)],
+    ids=["near a moving camera", "too fast", "a flat scene", "a fixed camera"],
+)
+def test_only_a_moving_camera_in_a_deep_scene_explains_a_motion(camera_speed, relief, own_speed, is_parallax):
+    leaves = np.arange(24 * 32).reshape(24, 32).repeat(4, axis=0).repeat(4, axis=1)
+    mask = np.isin(np.arange(24 * 32), leaves[40:56, 56:72])
+    speeds = camera_speed + np.where(
+        mask, own_speed, np.random.default_rng(0).uniform(-1, 1, 24 * 32) * relief
+    )
+    flow = np.column_stack([np.zeros_like(speeds), speeds])
+    graph = SimpleNamespace(leaves=leaves, sizes=np.bincount(leaves.ravel()))
+    frame = SimpleNamespace(graph=graph, forward=flow, backward=-flow)
+    assert resembles_parallax({0: mask}, [frame], [mask.astype(float)]) == is_parallax
+
+
+@pytest.mark.slow
+def test_an_object_that_enters_where_its_twin_has_left_gets_a_new_label():
+    frames, truth = film([[(56, col) for col in (*range(120, 230, 10), *range(230, 110, -10))]])
+    found = VideoGraph(SEGMENTER, frames).moving_objects()
+    truth[11:] *= 2
+    assert found.max() == 2
+    assert min(match(found, truth)) > 0.8
 
 
 @pytest.mark.slow
