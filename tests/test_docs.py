@@ -35,7 +35,6 @@ FOREIGN_OPTIONS = {
         "--size",
         "--help",
         "--clicks",
-        "--off_center",
     ),
     *(
         "--ablations",
