@@ -29,7 +29,7 @@ from model import CompositeSSNModel, FusionSSNModel, SSNModel
 
 def build_paper_model(**arguments: Any) -> LoadedModel:
     """Build the model of the paper, which works at full resolution, like the pretrained `base`."""
-    return LoadedModel(SSNModel(**arguments), InputScales(pos_scale=START_POS_SCALE))
+    return _build_base(MergeSettings(), **arguments)
 
 
 def build_fast_model(**arguments: Any) -> LoadedModel:
@@ -37,9 +37,7 @@ def build_fast_model(**arguments: Any) -> LoadedModel:
     settings: dict[str, Any] = {"architecture": "unet", "pipeline": HALF_RESOLUTION}
     # These values were chosen on BSDS500 val.
     merging = MergeSettings(fine_factor={1: 4.0}, merge_pos_scale={1: 1.1}, contour_weight={1: 1.25})
-    return LoadedModel(
-        SSNModel(**settings | arguments), InputScales(pos_scale=START_POS_SCALE), merging=merging
-    )
+    return _build_base(merging, **settings | arguments)
 
 
 def build_flow_composite(base: LoadedModel, **arguments: Any) -> LoadedModel:
@@ -139,6 +137,14 @@ def copy_detector(start: LoadedModel, path: Path) -> LoadedModel:
     if detector is None:
         raise InputError(f"--detector {path} has no boundary detector; use fast, for example")
     return add_contours(start, detector)
+
+
+def _build_base(merging: MergeSettings, **arguments: Any) -> LoadedModel:
+    """Build a base model. Both built-in feature networks start as a tuned SLIC."""
+    model = SSNModel(**arguments)
+    if model.architecture == "ssn":
+        model.feature_extract.start_from_shortcut()
+    return LoadedModel(model, InputScales(pos_scale=START_POS_SCALE), merging=merging)
 
 
 def _build_composite(base: LoadedModel, fusion: dict[str, Any], **arguments: Any) -> LoadedModel:

@@ -9,6 +9,7 @@ from lib.networks.layers import (
     VECTOR_LENGTH,
     ConvBlock,
     convolve,
+    initial_shortcut,
     is_plain,
     is_plain_convolution,
     resize_like,
@@ -68,6 +69,15 @@ class FeatureExtractor(nn.Module):
     def scales(self) -> list[nn.Sequential]:
         """The modules `scale1`, `scale2` and so on. Each takes the output of the previous one."""
         return [module for name, module in self.named_children() if name.startswith("scale")]
+
+    @torch.no_grad()
+    def start_from_shortcut(self) -> None:
+        """Make the output convolution apply `initial_shortcut` to the five input channels.
+
+        Unlike the shortcut of the U-Net, these weights are trained with the others.
+        """
+        weight = self.output_conv[0].weight[:, :N_BASE_CHANNELS]
+        weight.copy_(F.pad(initial_shortcut(len(weight))[:, :, None, None], (1, 1, 1, 1)))
 
     def forward(self, x: Tensor, window: Window | None = None) -> Tensor:
         """Map (B, n_in_channels, H, W) to (B, n_out_features [+ n_in_channels], H, W), float dtype of `x`.

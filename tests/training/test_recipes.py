@@ -69,12 +69,18 @@ def test_a_resumed_run_neither_gains_nor_loses_a_teacher(first, other):
     assert train(f"{options} {first} --train_iter 2").step == 2
 
 
-def test_untrained_features_start_from_the_scaled_input():
-    model = lib.build_fast_model(n_mid_channels=4).model.eval()
-    torch.nn.init.zeros_(model.feature_extract.output_conv[0].weight)
-    torch.nn.init.zeros_(model.feature_extract.output_conv[0].bias)
-    features = model.pixel_features(torch.ones(1, 5, 8, 12))
-    assert features[0, :7, 3, 3].tolist() == pytest.approx([2.5, 6, 6, 1.1, 1.1, 0, 0])
+@pytest.mark.parametrize("architecture", ["unet", "ssn"])
+@pytest.mark.parametrize("builder", ["build_fast_model", "build_paper_model"])
+def test_untrained_features_start_from_the_scaled_input(builder, architecture):
+    network = getattr(lib, builder)(architecture=architecture, n_mid_channels=4).model.feature_extract.eval()
+    for module in network.modules():  # This silences the hidden channels.
+        if isinstance(module, torch.nn.BatchNorm2d):
+            torch.nn.init.zeros_(module.weight)
+    torch.nn.init.zeros_(network.output_conv[0].bias)
+    channels = torch.rand(1, 5, 9, 14)
+    learned = network(channels)[0, :15]
+    torch.testing.assert_close(learned[:5], torch.tensor([2.5, 6, 6, 1.1, 1.1])[:, None, None] * channels[0])
+    assert not learned[5:].any()
 
 
 @pytest.mark.slow
