@@ -262,9 +262,11 @@ def save_animation(frames: Sequence[np.ndarray], path: Path) -> None:
 
 
 def make_curves() -> None:
-    """Make a figure such as `curves_scratch.png` from each stored log of a training run."""
-    for file in TRAINING_LOGS.glob("*.jsonl"):
-        draw_training(read_log(file), DOCS_DIR / f"curves_{file.stem}.png", "asa")
+    """Make `curves_scratch.png` and `curves_flow.png` from the stored logs of these training runs."""
+    draw_training(read_log(TRAINING_LOGS / "scratch.jsonl"), DOCS_DIR / "curves_scratch.png", "asa")
+    # The flow run is validated only once, so each panel of a score would show a single point.
+    losses = [line for line in read_log(TRAINING_LOGS / "flow.jsonl") if "score" not in line]
+    draw_training(losses, DOCS_DIR / "curves_flow.png", "mean_iou")
 
 
 def make_accuracy_time() -> None:
