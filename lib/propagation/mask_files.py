@@ -92,8 +92,8 @@ def propagate_masks(
             segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
         results = graph.iter_masks(keyframes.masks, VOID, partial=partial, corrected=edited)
-        results = _show_progress("propagating", results, len(video), "frame")
-        _write_outputs(results, keyframes, video, files, overlay)
+        with_progress = _show_progress("propagating", results, len(video), "frame")
+        _write_outputs(with_progress, keyframes, video, files, overlay)
     counts = f"{count_text(len(video), 'frame')}, {len(keyframes.masks)} of them annotated"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
     return files
