@@ -128,11 +128,11 @@ def test_passing_objects_get_their_own_labels_and_are_followed_only_while_they_a
     ids=["near a moving camera", "too fast", "a flat scene", "a fixed camera"],
 )
 def test_only_a_moving_camera_in_a_deep_scene_explains_a_motion(camera_speed, relief, own_speed, is_parallax):
-    leaves = np.arange(24 * 32).reshape(24, 32).repeat(4, axis=0).repeat(4, axis=1)
-    mask = np.isin(np.arange(24 * 32), leaves[40:56, 56:72])
-    speeds = camera_speed + np.where(
-        mask, own_speed, np.random.default_rng(0).uniform(-1, 1, 24 * 32) * relief
-    )
+    regions = np.arange(24 * 32)
+    leaves = regions.reshape(24, 32).repeat(4, axis=0).repeat(4, axis=1)
+    mask = np.isin(regions, leaves[40:56, 56:72])
+    parallax = np.random.default_rng(0).uniform(-relief, relief, len(regions))
+    speeds = camera_speed + np.where(mask, own_speed, parallax)
     flow = np.column_stack([np.zeros_like(speeds), speeds])
     graph = SimpleNamespace(leaves=leaves, sizes=np.bincount(leaves.ravel()))
     frame = SimpleNamespace(graph=graph, forward=flow, backward=-flow)
@@ -141,9 +141,10 @@ def test_only_a_moving_camera_in_a_deep_scene_explains_a_motion(camera_speed, re
 
 @pytest.mark.slow
 def test_an_object_that_enters_where_its_twin_has_left_gets_a_new_label():
-    frames, truth = film([[(56, col) for col in (*range(120, 230, 10), *range(230, 110, -10))]])
+    leaving, entering = range(120, 230, 10), range(230, 110, -10)
+    frames, truth = film([[(56, col) for col in (*leaving, *entering)]])
     found = VideoGraph(SEGMENTER, frames).moving_objects()
-    truth[11:] *= 2
+    truth[len(leaving) :] *= 2
     assert found.max() == 2
     assert min(match(found, truth)) > 0.8
 
