@@ -90,7 +90,9 @@ def pixels_of(image: Image.Image) -> np.ndarray:
         if transparent is None:
             return pixels
         opaque = 2**8 - 1 if image.mode == "L" else 2**16 - 1
-        is_opaque = pixels != transparent * grey_step
+        if transparent < grey_step:  # Before version 13.1, Pillow spreads the pixels, but not this value.
+            transparent *= grey_step
+        is_opaque = pixels != transparent
         return np.concatenate([pixels, (opaque * is_opaque).astype(pixels.dtype)], axis=2)
     if image.has_transparency_data:
         image = image.convert("LA" if image.mode == "LA" else "RGBA")
