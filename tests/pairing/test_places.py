@@ -136,7 +136,7 @@ def test_edited_label_maps_are_labels(write, suffix):
         np.load("labels/a.npy", mmap_mode="r+")[:, 10:] = 7
     else:
         with Image.open(f"labels/a.{suffix}") as labels:
-            edited, exif = np.array(labels), labels.getexif()
+            edited, exif = np.array(labels), labels.getexif().tobytes()
         Image.fromarray(edited).save(f"labels/a.{suffix}", exif=exif)
         with pytest.raises(InputError, match="1 of 1 images have no labels"):
             FolderDataset("photos", label_places=["labels"])
