@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import tifffile
-from PIL import Image, ImageFilter
+from PIL import ExifTags, Image, ImageFilter
 from skimage.segmentation import slic
 
 from helpers import make_quadrants, write_geotiff
@@ -87,6 +87,14 @@ def test_white_may_come_first_in_a_palette(tmp_path):
     for inside in (MASK, 255 - MASK):
         Image.fromarray(inside).convert("RGB").quantize(4).save(tmp_path / "a.png")
         np.testing.assert_array_equal(read_label_map(tmp_path / "a.png") > 0, inside > 0)
+
+
+@pytest.mark.parametrize("mode", ["L", "P"])
+def test_a_tiff_file_is_turned_by_its_orientation(tmp_path, mode):
+    labels, exif = make_quadrants()[1].astype(np.uint8), Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    Image.fromarray(labels).convert(mode).save(tmp_path / "a.tif", exif=exif)
+    np.testing.assert_array_equal(read_label_map(tmp_path / "a.tif"), np.rot90(labels, -1))
 
 
 @pytest.mark.parametrize("name", ["a.jpg", "a.webp", "a.jp2"])
