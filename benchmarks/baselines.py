@@ -66,8 +66,8 @@ FELZENSZWALB = FunctionMethod("felzenszwalb", _label_with_felzenszwalb, {}).with
 
 # These settings were tuned for the object IoU, on J-HMDB for 10 and 50 superpixels, and on DAVIS for 200.
 VIDEO_SLIC = {
-    10: TUNED_SLIC.with_options(compactness=10, sigma=2, min_size_factor=0.1, chroma=1),
-    50: TUNED_SLIC.with_options(compactness=20, sigma=1, min_size_factor=0.1, chroma=1),
+    10: TUNED_SLIC.with_options(compactness=10, sigma=0.5, min_size_factor=0.1, chroma=2.5),
+    50: TUNED_SLIC.with_options(compactness=20, sigma=1, min_size_factor=0.05, chroma=2.5),
     200: TUNED_SLIC.with_options(compactness=20, sigma=0.5, min_size_factor=0.1, chroma=2.5),
 }
 # These settings were tuned for the SA3D of 200 supervoxels on Xiph.

@@ -13,7 +13,7 @@ from benchmarks.benchmark_extra_channels import Sample
 from demo.make_videos import draw_video
 from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
-from lib.evaluation.methods import N_TRIES
+from lib.evaluation.methods import N_TRIES, TUNED_SLIC
 from lib.evaluation.tables import write_csv
 from lib.plan import Plan
 from lib.postprocessing.connectivity import enforce_connectivity
@@ -103,16 +103,19 @@ def test_slic_is_tuned_on_the_development_titles_alone(source):
 @pytest.mark.parametrize(
     ("n_spixels", "options"),
     [
-        (10, {"compactness": 10, "sigma": 2, "min_size_factor": 0.1}),
-        (50, {"compactness": 20, "sigma": 1, "min_size_factor": 0.1}),
+        (10, {"compactness": 10, "sigma": 0.5, "min_size_factor": 0.1}),
+        (50, {"compactness": 20, "sigma": 1, "min_size_factor": 0.05}),
     ],
 )
 def test_slic_gives_the_labels_of_its_documented_settings(scene, n_spixels, options, monkeypatch):
     monkeypatch.setitem(VIDEO_SLIC[n_spixels].description, N_TRIES, 1)
     frames, masks = scene
     labels = benchmark_test_sets.match_count(Sample("fish", frames[0], masks[0]), n_spixels)
-    expected = slic(frames[0], n_spixels, start_label=0, **options)
+    expected = TUNED_SLIC.label(frames[0], n_spixels, chroma=2.5, **options)
     np.testing.assert_array_equal(labels, enforce_connectivity(expected, n_spixels))
+    # With a chroma of 1, this is the SLIC of scikit-image.
+    plain = VIDEO_SLIC[n_spixels].label(frames[0], n_spixels, chroma=1)
+    np.testing.assert_array_equal(plain, slic(frames[0], n_spixels, start_label=0, **options))
 
 
 def test_a_flow_model_is_rejected_as_the_control(source, capsys):
