@@ -66,6 +66,12 @@ def test_the_limit_keeps_the_most_certain_object(disks):
     assert np.mean(graph.moving_objects(max_objects=1) == (graph.moving_objects() == 1)) > 0.999
 
 
+@pytest.mark.slow
+def test_a_gpu_finds_the_objects_of_a_cpu(disks, gpu):
+    graph = VideoGraph(Segmenter.from_checkpoint("fast_flow", device=gpu), make_two_disks(6)[0])
+    assert min(match(graph.moving_objects(), disks[0].moving_objects())) > 0.95
+
+
 @pytest.mark.parametrize("limit", [0, -1, "all"])
 def test_an_invalid_limit_is_rejected(disks, limit):
     with pytest.raises(InputError, match="max_objects"):
