@@ -31,7 +31,7 @@ def follow_pages(app: Any, visitors: Visitors) -> Any:
             visitors.visit(session)
             await Response()(scope, receive, send)
         elif scope["path"] == "/page/closed":
-            visitors.remove(session)
+            visitors.close(session)
             await Response()(scope, receive, send)
         else:
             with suppress(ClientDisconnect):  # An incomplete request does not count as an attempt.

@@ -6,6 +6,7 @@ import threading
 import time
 import weakref
 from bisect import bisect
+from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ MAX_SILENT_PAGES = 20
 
 _N_SCREENS = 20  # The browser may still show any of this many last visualizations.
 _N_REORDERED = 100  # A late event can move ahead of at most this many others.
+_N_CLOSED = 1000  # The server remembers this many closed pages, whose requests may still be waiting.
 
 
 class _Event(NamedTuple):
@@ -137,6 +139,7 @@ class Visitors:
 
     def __init__(self) -> None:
         self._by_session: dict[str, Visitor] = {}
+        self._closed: deque[str] = deque(maxlen=_N_CLOSED)
         self._lock = threading.RLock()
 
     def __contains__(self, session: str) -> bool:
@@ -147,11 +150,22 @@ class Visitors:
             return iter(list(self._by_session.values()))
 
     def visit(self, session: str) -> Visitor:
-        """Return the visitor of a page that has just sent a request."""
+        """Return the visitor of a page that has just sent a request.
+
+        A request can be handled after its page has closed. Its visitor is then deleted when the request ends.
+        """
         with self._lock:
+            if session in self._closed:
+                return Visitor()
             visitor = self._by_session.setdefault(session, Visitor())
             visitor.last_seen = time.monotonic()
         return visitor
+
+    def close(self, session: str) -> None:
+        """Delete the work of a page that has been closed, and keep none from its late requests."""
+        with self._lock:
+            self._closed.append(session)
+        self.remove(session)
 
     def remove(self, session: str) -> None:
         """Delete the work of a page."""

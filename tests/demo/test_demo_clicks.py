@@ -1,12 +1,14 @@
 """The state of a visitor of the demo page and the objects that it selects, without Gradio or a browser."""
 
+import asyncio
 import gc
 import subprocess
 import sys
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from itertools import permutations
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from skimage.data import astronaut
 
 from demo import segmenting
 from demo.clicks import CUT_OUT, NOT_THIS, ZOOM, Click, Marks, Stroke, View, add_click
+from demo.connection import follow_pages
 from demo.downloads import MASK, OVERLAY
 from demo.drawing import draw_objects
 from demo.notices import HOLES_LABEL, reword_for_page
@@ -235,6 +238,17 @@ def test_silent_pages_are_kept_within_limits(tmp_path):
     visitors.expire(now + 25 * 3600)
     assert [each for each in (*sessions, "without objects") if each in visitors] == sessions[1:]
     visitors.expire(now + MAX_SILENCE + 1)
+    assert list(visitors) == list(tmp_path.iterdir()) == []
+
+
+def test_a_request_that_a_closed_page_left_behind_keeps_no_files(tmp_path):
+    pytest.importorskip("starlette", reason="needs requirements-demo.txt")
+    visitors = Visitors()
+    visitors.visit("page").folder_in(tmp_path)
+    request = {"type": "http", "method": "POST", "path": "/page/closed", "query_string": b"session=page"}
+    with ThreadPoolExecutor() as pool:  # The browser of other tests may run an event loop in this thread.
+        pool.submit(asyncio.run, follow_pages(None, visitors)(request, None, AsyncMock())).result()
+    visitors.visit("page").folder_in(tmp_path)
     assert list(visitors) == list(tmp_path.iterdir()) == []
 
 
