@@ -17,13 +17,13 @@ from lib.classification.classes import Classes
 from lib.classification.features import DescribedImage, FeatureReader
 from lib.classification.fitting import Classifier
 from lib.classification.objects import NO_SPLIT, CountingRule, find_objects
-from lib.classification.tables import Table, average, write_table
 from lib.files.areas import read_pixel_areas
 from lib.files.atomic import atomic_path, check_distinct, real_path
 from lib.files.gdal import is_geotiff
 from lib.files.images import ImageReader
 from lib.inference.jobs import ImageJob
 from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend, label_colors
+from lib.outputs.tables import Table, average, write_table
 from lib.outputs.writing import MAX_PNG_LABEL, write_labels, write_outlines, write_picture
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.runtime.errors import InputError, RunError
