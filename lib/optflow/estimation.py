@@ -10,6 +10,7 @@ from PIL import Image
 
 from lib.files.images import accept_image
 from lib.optflow.consistency import stack_directions
+from lib.optflow.plain_floor import clear_plain_floor
 from lib.optflow.repeats import is_repeat
 from lib.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.preprocessing.image import Array
@@ -91,13 +92,16 @@ def estimate_direction(
     `name` identifies the target in error messages. `preset` is "ultrafast", "fast" or "medium", as in OpenCV,
     or `ADAPTIVE`. That is "medium" with a coarser finest level for frames above 480p, so that the time hardly
     grows with their size. `QUICK` is `ADAPTIVE` with fewer patches and iterations. With these two
-    presets, the flow to a repeated frame is zero despite compression noise.
+    presets, the flow to a repeated frame is zero despite compression noise, and so is that of a plain floor.
     """
     source, target = _to_gray(source_rgb), _to_gray(target_rgb)
     _check_size(name, target.shape, source.shape)
     if preset in (ADAPTIVE, QUICK) and is_repeat(source, target):
         return np.zeros((*source.shape, 2), np.float32)
-    return _create_dis(preset, source.shape).calc(source, target, None)[..., ::-1]
+    flow = _create_dis(preset, source.shape).calc(source, target, None)[..., ::-1]
+    if preset in (ADAPTIVE, QUICK):
+        clear_plain_floor(flow, source, target)
+    return flow
 
 
 def estimate_flow_between(previous: np.ndarray, image_rgb: np.ndarray, preset: str) -> np.ndarray:
