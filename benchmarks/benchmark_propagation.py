@@ -195,7 +195,7 @@ def score_moving_objects(
 ) -> dict[str, Result]:
     """Evaluate the first moving object, all of them, and a threshold on the motion, on the same graph."""
     start = time.process_time()
-    graph, built = connect(model, video, weights), time.process_time()
+    graph, built = connect(model, video, weights, "auto"), time.process_time()
     labels, searched = graph.moving_objects(), time.process_time()
     moving, thresholded = threshold_motion(graph, threshold), time.process_time()
 

@@ -184,7 +184,7 @@ def score_video(
         scores.append(score_speed(sample))
     graph = connect(FLOW_MODEL, video)
     scores += score_propagation(video, graph)
-    scores += score_moving_objects(video, graph)
+    scores += score_moving_objects(video, connect(FLOW_MODEL, video, frame_gap="auto"))
     return average_frames(video.name, scores)
 
 

@@ -210,7 +210,7 @@ class AnnotatedVideo:
         if graph is None or graph[0] != weights:
             graph = self._graph = None  # Two graphs might not fit into memory.
             segmenter = lib.Segmenter.from_checkpoint(weights, device=device)
-            inputs = segmenter, self._video, FrameFiles(), default_flow(segmenter)
+            inputs = segmenter, self._video, FrameFiles(), default_flow(segmenter, "auto")
             progress = partial(self._watch, report, "building the graph")
             graph = self._graph = weights, LinkedVideo(*inputs, progress=progress)
         return graph[1]

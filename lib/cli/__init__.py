@@ -13,6 +13,7 @@ from lib.cli.options import (
     FROM_WEIGHTS,
     REPO_ROOT,
     SEVERAL,
+    add_gap_or_auto,
     add_options,
     add_shared,
     channel_names,

@@ -22,6 +22,7 @@ from lib.cli.options import (
     FROM_WEIGHTS,
     SEVERAL,
     SPIXEL_OPTIONS,
+    add_gap_or_auto,
     add_options,
     add_shared,
     channel_options,
@@ -283,7 +284,7 @@ class InferenceParser(Parser):
         self.channels = self.add_argument_group("optical flow and other extra channels")
         add_shared(self.channels, "extra", "extra_bands", "extra_missing", "extra_weight")
         add_options(self.channels, _Flow)
-        add_shared(self.channels, "frame_gap", default=None, stored="1")
+        add_gap_or_auto(self.channels, default="1")
         add_shared(self.channels, "optflow_method")
         inputs = self.add_argument_group("images and videos")
         sources = inputs.add_mutually_exclusive_group()
@@ -365,7 +366,7 @@ def segment_inputs(
         raise InputError("--flow, --optflow_data and --save_flow cannot be combined with extra channels")
     if args.frame_gap is None:
         warn_of_omitted_gap(weights, loaded)
-    elif args.frame_gap > 1 and not takes_flow:
+    elif args.frame_gap != 1 and not takes_flow:
         raise InputError("--frame_gap needs optical flow; give --flow, without --extra or --extra_bands")
     if args.extra_weight is not None and channels is None and not takes_flow:
         raise InputError("--extra_weight needs optical flow, --extra or --extra_bands")

@@ -433,7 +433,17 @@ def check_channels(
     return lib.match_channels(extras, loaded.model.inputs.n_channels, name)
 
 
-def warn_of_omitted_gap(path: Path | str, loaded: lib.LoadedModel) -> None:
+def add_gap_or_auto(group: argparse._ActionsContainer, default: str) -> None:
+    """Add the `--frame_gap` of inference, which also accepts auto. `default` describes the value None."""
+    text = (
+        f"compare each frame with those N frames away, at most {MAX_FRAME_GAP}, which reveals slow objects; "
+        "auto chooses N for each shot from its measured speed; needs estimated flow"
+    )
+    kind = auto_or(_Shared.frame_gap["type"])
+    add_shared(group, "frame_gap", help=text, type=kind, metavar="N|auto", default=None, stored=default)
+
+
+def warn_of_omitted_gap(path: Path | str, loaded: lib.LoadedModel | lib.Segmenter) -> None:
     """Warn if a model was trained with a frame gap. The caller has found that no option sets one."""
     if gap := loaded.scales.frame_gap:
         text = (

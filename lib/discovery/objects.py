@@ -2,12 +2,13 @@
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 import numpy as np
 
+from lib.discovery.fixed_camera import complete_objects
 from lib.discovery.motion import measure_motion, resembles_parallax
-from lib.discovery.proposals import Proposal, iou, measure_outline, propose_objects, rank_seeds
+from lib.discovery.proposals import Proposal, iou, propose_objects, rank_seeds
+from lib.discovery.ratings import MIN_QUALITY, MovingObject, rate_object
 from lib.discovery.tracks import Track, find_members, follow_proposal
 from lib.propagation.propagator import Propagator
 from lib.runtime.signals import stop_flag
@@ -18,20 +19,8 @@ logger = logging.getLogger(__name__)
 StageProgress = Callable[[str, Iterable, int], Iterable]  # It wraps a loop, given its name and its length.
 
 _CLICK_INTERVAL = 2  # frames; a longer one misses objects that pass quickly
-_OUTLINE_EXPONENT = 2  # Spray, smoke and ground have weaker outlines than objects, but only slightly.
-_EVIDENCE_EXPONENT = 0.2  # of the size and the duration of a motion; a higher one favors large objects
-_MIN_QUALITY = 0.35  # A track of this quality is an object, unless parallax explains its motion.
 _NEAR_BEST = 0.9  # So is any track with this fraction of the highest certainty in its shot.
 _MIN_FREE = 1 / 4  # A track skips a frame if more certain objects leave less than this fraction of its mask.
-
-
-class MovingObject(NamedTuple):
-    """An object, or a candidate for one."""
-
-    key_idx: int  # the frame from which its mask was propagated
-    track: Track
-    quality: float  # how well the proposals agree with the track, and how strong its outline is; at most 1
-    certainty: float  # the quality, lowered for an object that moves in few frames
 
 
 def find_moving_objects(
@@ -42,7 +31,10 @@ def find_moving_objects(
     for shot in find_shots(frames):
         starts = [idx for idx in shot if not frames[idx].is_repeat]
         ends = [*starts[1:], shot.stop]
-        for found in _search_shot(network, [frames[idx] for idx in starts], progress)[:max_objects]:
+        changing = [frames[idx] for idx in starts]
+        motion = measure_motion(changing)
+        completed = complete_objects(search_shot(network, changing, motion, progress), changing, motion)
+        for found in sorted(completed, key=lambda each: -each.certainty)[:max_objects]:
             track = {idx: mask for own, mask in found.track.items() for idx in range(starts[own], ends[own])}
             objects.append(found._replace(key_idx=starts[found.key_idx], track=track))
     if not objects:
@@ -50,20 +42,11 @@ def find_moving_objects(
     return sorted(objects, key=lambda each: -each.certainty)
 
 
-def label_regions(frames: Sequence[FrameRegions], objects: Sequence[MovingObject]) -> list[np.ndarray]:
-    """Return the labels (R,) of the regions of each frame. The objects are numbered from 1."""
-    labels = [np.zeros(len(frame), np.int32) for frame in frames]
-    for label, each in enumerate(objects, 1):
-        for idx, mask in each.track.items():
-            labels[idx][mask] = label
-    return labels
-
-
-def _search_shot(
-    network: Propagator, frames: Sequence[FrameRegions], progress: StageProgress
+def search_shot(
+    network: Propagator, frames: Sequence[FrameRegions], motion: Sequence[np.ndarray], progress: StageProgress
 ) -> list[MovingObject]:
-    """Return the objects of a shot without repeated frames, the most certain one first."""
-    motion, proposals = measure_motion(frames), {}
+    """Return the objects of a shot without repeated frames, given the result of `measure_motion`."""
+    proposals = {}
     clicked = range(min(1, len(frames) - 1), len(frames), _CLICK_INTERVAL)
     for idx in progress("proposing objects", clicked, len(clicked)):
         stop_flag.raise_if_set()
@@ -73,7 +56,7 @@ def _search_shot(
         _rate_track(key_idx, track, frames, motion, proposals)
         for key_idx, track in _follow_seeds(network, frames, proposals, progress)
     ]
-    return sorted(_select_objects(candidates, frames, motion, proposals), key=lambda each: -each.certainty)
+    return list(_select_objects(candidates, frames, motion, proposals))
 
 
 def _follow_seeds(
@@ -119,7 +102,7 @@ def _select_objects(
             continue
         rated = _rate_track(candidate.key_idx, track, frames, motion, proposals)
         is_near_best = rated.certainty >= _NEAR_BEST * ranked[0].certainty
-        if is_near_best or (rated.quality >= _MIN_QUALITY and not resembles_parallax(track, frames, motion)):
+        if is_near_best or (rated.quality >= MIN_QUALITY and not resembles_parallax(track, frames, motion)):
             for idx, mask in track.items():
                 is_free[idx] &= ~mask
             yield rated
@@ -132,16 +115,9 @@ def _rate_track(
     motion: Sequence[np.ndarray],
     proposals: Mapping[int, list[Proposal]],
 ) -> MovingObject:
-    """Compare a track with the proposals. The frames in which its object rests hardly count."""
-    rows = []
+    """Compare a track with the proposals."""
+    evidence = {}
     for idx in filter(proposals.__contains__, track):
-        frame, mask = frames[idx], track[idx]
-        agreement = max((iou(frame, mask, each.mask) for each in proposals[idx]), default=0)
-        area = np.average(mask, weights=frame.graph.sizes)
-        rows.append([agreement, *measure_outline(frame, mask), frame.average(motion[idx], mask), area])
-    agreements, strengths, inside, moving, areas = np.array(rows).T
-    qualities = agreements * strengths**_OUTLINE_EXPONENT * inside * moving
-    quality = float(np.average(qualities, weights=moving**2 * np.sqrt(areas)))
-    return MovingObject(
-        key_idx, track, quality, quality * float(moving @ np.sqrt(areas)) ** _EVIDENCE_EXPONENT
-    )
+        agreement = max((iou(frames[idx], track[idx], each.mask) for each in proposals[idx]), default=0)
+        evidence[idx] = agreement, float(frames[idx].average(motion[idx], track[idx]))
+    return rate_object(key_idx, track, frames, evidence)

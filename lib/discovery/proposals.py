@@ -10,7 +10,9 @@ from scipy.ndimage import distance_transform_edt
 from lib.interactive.selector import ClickedImage, create_selector
 from lib.video.regions import FrameRegions
 
-_MAX_CLICKS = 8  # per frame
+# A frame is clicked until this many proposals were below this quality. Clutter thus takes little time, and
+# the number of distinct objects has no limit.
+_MAX_POOR_PROPOSALS, _MIN_GOOD_QUALITY = 8, 0.5
 _MIN_MOTION = 0.4  # Only regions that move with this probability are clicked.
 _MIN_DEPTH = 1.5  # pixels from a click to the edge of its moving area; thinner areas are noise of the flow
 _MIN_SEED_SCORE = 0.25  # the quality of a proposal times its agreement; each seed can cost a propagation
@@ -29,7 +31,8 @@ def propose_objects(frame_idx: int, frame: FrameRegions, motion: np.ndarray) -> 
     """Click into the middle of each moving area. The click network adds the still parts of its object."""
     graph = frame.unpack_graph()
     image, leaves, is_left = ClickedImage(graph, frame.small_rgb), graph.leaves, motion > _MIN_MOTION
-    for _ in range(_MAX_CLICKS):
+    n_poor = 0
+    while n_poor < _MAX_POOR_PROPOSALS:
         depths = distance_transform_edt(np.pad(is_left[leaves], 1))[1:-1, 1:-1] * motion[leaves] ** 2
         if depths.max() < _MIN_DEPTH:
             return
@@ -39,7 +42,9 @@ def propose_objects(frame_idx: int, frame: FrameRegions, motion: np.ndarray) -> 
         mask[leaves[point]] = True
         is_left &= ~mask
         strength, inside = measure_outline(frame, mask)
-        yield Proposal(frame_idx, mask, float(frame.average(motion, mask)) * strength * inside)
+        quality = float(frame.average(motion, mask)) * strength * inside
+        n_poor += quality < _MIN_GOOD_QUALITY
+        yield Proposal(frame_idx, mask, quality)
 
 
 def rank_seeds(frames: Sequence[FrameRegions], proposals: Mapping[int, list[Proposal]]) -> list[Proposal]:
@@ -48,7 +53,7 @@ def rank_seeds(frames: Sequence[FrameRegions], proposals: Mapping[int, list[Prop
     for first, last in pairwise(proposals):
         ious = np.zeros((len(proposals[first]), len(proposals[last])))
         for row, proposal in enumerate(proposals[first]):
-            carried = _carry(frames[first : last + 1], proposal.mask)
+            carried = carry_mask(frames[first : last + 1], proposal.mask)
             ious[row] = [iou(frames[last], carried, each.mask) for each in proposals[last]]
         agreements[first].append(ious.max(axis=1, initial=0))
         agreements[last].append(ious.max(axis=0, initial=0))
@@ -76,7 +81,7 @@ def iou(frame: FrameRegions, mask: np.ndarray, other: np.ndarray) -> float:
     return float(frame.average(mask & other, mask | other))
 
 
-def _carry(frames: Sequence[FrameRegions], mask: np.ndarray) -> np.ndarray:
+def carry_mask(frames: Sequence[FrameRegions], mask: np.ndarray) -> np.ndarray:
     """Move a mask along the flow from the first of some frames to the last one."""
     pixels = mask.astype(np.int8)[frames[0].graph.leaves]
     for frame in frames[1:]:

@@ -43,7 +43,7 @@ def find_members(
     clicked, groups = [idx for idx in track if idx in proposals], []
     for idx in clicked:
         frame, mask, members = frames[idx], track[idx], []
-        components = _label_components(frame, mask)
+        components = label_components(frame, mask)
         for piece in (components == label for label in np.unique(components[mask])):
             matches = [each for each in proposals[idx] if iou(frame, each.mask, piece) > _MIN_MEMBER_IOU]
             if matches and frame.average(piece, mask) > _MIN_MEMBER_AREA:
@@ -53,6 +53,15 @@ def find_members(
     if len(groups) < max(2, _MIN_APART * len(clicked)):
         return []
     return max(groups, key=lambda members: sum(each.quality for each in members))
+
+
+def label_regions(frames: Sequence[FrameRegions], tracks: Sequence[Track]) -> list[np.ndarray]:
+    """Return the labels (R,) of the regions of each frame. The tracks are numbered from 1."""
+    labels = [np.zeros(len(frame), np.int32) for frame in frames]
+    for label, track in enumerate(tracks, 1):
+        for idx, mask in track.items():
+            labels[idx][mask] = label
+    return labels
 
 
 def _follow(
@@ -83,12 +92,12 @@ def _follow(
         idx, mask = idx + direction, next(estimates).probabilities.toarray()[:, 1] > 1 / 2
         reach = _REACH * math.sqrt(area) + n_hidden * np.linalg.norm(velocity) / 2
         is_near = np.linalg.norm(frames[idx].centers - expected, axis=1) < reach
-        components = _label_components(frames[idx], mask)
+        components = label_components(frames[idx], mask)
         mask &= np.isin(components, components[mask & is_near])
 
 
-def _label_components(frame: FrameRegions, mask: np.ndarray) -> np.ndarray:
-    """Number the connected components of a mask, (R,). Each region outside it is a component of its own."""
-    edges = frame.graph.edges[:, mask[frame.graph.edges].all(axis=0)]
+def label_components(frame: FrameRegions, labels: np.ndarray) -> np.ndarray:
+    """Number the connected components of a mask or of labels, (R,)."""
+    edges = frame.graph.edges[:, np.equal(*labels[frame.graph.edges])]
     adjacency = csr_array((np.ones(edges.shape[1]), tuple(edges)), shape=(len(frame), len(frame)))
     return connected_components(adjacency, directed=False)[1]

@@ -1,17 +1,28 @@
-"""Suggest a frame gap for a video whose objects move slowly."""
+"""Measure how fast the objects and the camera of a video move, and choose a frame gap from that."""
 
 import logging
 import math
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
 
 import numpy as np
 
 from lib.encoding.motion import remove_camera_motion
+from lib.files.videos import Video
+from lib.optflow.estimation import QUICK, estimate_direction
+from lib.optflow.settings import FlowSettings
+from lib.optflow.shot_changes import is_shot_change
+from lib.preprocessing.scaling import to_uint8
+from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
+from lib.runtime.signals import stop_flag
 
 logger = logging.getLogger(__name__)
 
-SUGGESTED_GAP = 4
-_N_SAMPLES = 7  # frames of a video
+SLOW_SPAN = 4  # The slowest objects show only across this many frames.
+_N_SAMPLES, _MAX_SAMPLE_STEP = 7, 10  # A video is measured at this many frames, or at every tenth one.
 _N_PIXELS = 60_000  # Larger frames are measured at about this size, to which the lengths below refer.
 _MIN_SPEED, _MAX_SPEED = 0.025, 2.0  # of slow objects, in pixels per frame
 # Noise has flow too. A pixel moves only if, within a window, its flow lowers the warping error of the camera
@@ -19,6 +30,18 @@ _MIN_SPEED, _MAX_SPEED = 0.025, 2.0  # of slow objects, in pixels per frame
 # the noise in a large plain area misleads the fit of the camera motion.
 _WINDOW, _MAX_ERROR, _MARGIN = (13, 13), 0.6, 0.3
 _MIN_MOVING = 0.003  # fraction of the frame
+
+# Across the chosen gap, the objects and the camera move by at most this many pixels, or the flow would fail.
+_MAX_DISTANCE, _MAX_GAP = 8, 5
+# A gap magnifies parallax, so a camera above this speed, in pixels per frame, allows only a small one.
+_MOVING_CAMERA_SPEED, _MOVING_CAMERA_GAP = 0.5, 2
+
+
+class Speeds(NamedTuple):
+    """Speeds in pixels per frame. They are 0 if the flow shows only noise."""
+
+    objects: float  # relative to the camera
+    camera: float
 
 
 class SpeedSurvey:
@@ -33,18 +56,77 @@ class SpeedSurvey:
         return idx in self._sampled
 
     def add(self, idx: int, speed: float) -> None:
-        """Count the result of `measure_speed` for a frame."""
+        """Count the speed of the objects in a frame."""
         if _MIN_SPEED < speed < _MAX_SPEED:
             self._slow.add(idx)
         if 2 * len(self._slow) > len(self._sampled):
             text = (
-                "objects mostly move less than %g pixels per frame; --frame_gap %d may separate them better"
+                "objects mostly move less than %g pixels per frame; --frame_gap auto may separate them better"
             )
-            log_once(logger, "slow motion", text, _MAX_SPEED, SUGGESTED_GAP, level=logging.INFO)
+            log_once(logger, "slow motion", text, _MAX_SPEED, level=logging.INFO)
 
 
-def measure_speed(image_rgb: np.ndarray, neighbor_rgb: np.ndarray, flow: np.ndarray) -> float:
-    """Return the speed of objects relative to the camera, given the flow (H, W, 2); 0 if none moves."""
+def choose_frame_gaps(video: Video, settings: FlowSettings) -> FlowSettings:
+    """Measure the speeds in each shot of a video, and return the settings with the gap of each frame."""
+    gaps: list[int] = []
+    step = min(math.ceil(len(video) / _N_SAMPLES), _MAX_SAMPLE_STEP)
+    for n_frames, samples in _sample_shots(video.read(), step, single_shot=settings.single_shot):
+        gap, moving = 1, [each.objects for each in samples if each.objects > _MIN_SPEED]
+        if moving:
+            camera = np.median([each.camera for each in samples])
+            limit = _MOVING_CAMERA_GAP if camera > _MOVING_CAMERA_SPEED else _MAX_GAP
+            gap = int(np.clip(_MAX_DISTANCE // max(np.median(moving), camera), 1, limit))
+        text = "%s: chose a frame gap of %d for frames %d to %d"
+        logger.info(text, video.name, gap, len(gaps), len(gaps) + n_frames - 1)
+        gaps += n_frames * [gap]
+    gaps += (len(video) - len(gaps)) * [1]
+    return settings._replace(frame_gap=max(gaps), chosen_gaps=gaps)
+
+
+def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
+    """Return the speeds in the last of two or more consecutive frames (H, W, 3), uint8."""
+    speeds, span = _compare_frames(frames[-1], frames[-2]), len(frames) - 1
+    if speeds.objects or span == 1:
+        return speeds
+    return speeds._replace(objects=_compare_frames(frames[-1], frames[0]).objects / span)
+
+
+def _sample_shots(
+    frames: Iterable[np.ndarray], step: int, *, single_shot: bool
+) -> Iterator[tuple[int, list[Speeds]]]:
+    """Yield the number of frames of each shot, and the speeds in every `step`-th one."""
+    recent: deque[np.ndarray] = deque(maxlen=SLOW_SPAN + 1)
+    n_frames, samples = 0, list[Speeds]()
+    with suppress(InputError):  # An unusable frame is reported when it is segmented.
+        for frame in map(to_uint8, frames):
+            stop_flag.raise_if_set()
+            if recent and not single_shot and _starts_shot(recent[-1], frame):
+                yield n_frames, samples
+                recent.clear()
+                n_frames, samples = 0, []
+            recent.append(frame)
+            if n_frames and (n_frames - 1) % step == 0:
+                scale = min(1, math.sqrt(_N_PIXELS / frame[..., 0].size))
+                samples.append(Speeds(*np.multiply(scale, measure_speeds(recent))))
+            n_frames += 1
+    if n_frames:
+        yield n_frames, samples
+
+
+def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:
+    """Detect a shot change. Most frames match without any flow, which saves its estimation."""
+    if previous.shape != frame.shape:
+        return True
+    no_flow = np.broadcast_to(np.float32(0), (*frame.shape[:2], 2))
+    if not is_shot_change(no_flow, no_flow, (previous, frame), is_inverted=True):
+        return False
+    forward, backward = estimate_direction(previous, frame, QUICK), estimate_direction(frame, previous, QUICK)
+    return is_shot_change(forward, backward, (previous, frame))
+
+
+def _compare_frames(image_rgb: np.ndarray, neighbor_rgb: np.ndarray) -> Speeds:
+    """Return how far the objects and the camera move between two frames."""
+    flow = estimate_direction(image_rgb, neighbor_rgb, QUICK)
     import cv2  # It has estimated the flow.
 
     step = max(1, round(math.sqrt(flow[..., 0].size / _N_PIXELS)))
@@ -61,7 +143,9 @@ def measure_speed(image_rgb: np.ndarray, neighbor_rgb: np.ndarray, flow: np.ndar
         y, x = np.indices(image.shape, np.float32) + np.moveaxis(motion, 2, 0)
         warped = cv2.remap(neighbor, x, y, cv2.INTER_CUBIC, borderMode=cv2.BORDER_REPLICATE)
         errors.append(cv2.blur(np.abs(warped - image), _WINDOW))
-    is_moving = errors[0] < _MAX_ERROR * np.minimum(*errors[1:]) - _MARGIN
-    if is_moving.mean() < _MIN_MOVING:
-        return 0.0
-    return step * float(np.percentile(np.linalg.norm(relative[is_moving], axis=1), 90))
+    is_moving, objects, camera = errors[0] < _MAX_ERROR * np.minimum(*errors[1:]) - _MARGIN, 0.0, 0.0
+    if is_moving.mean() >= _MIN_MOVING:
+        objects = float(np.percentile(np.linalg.norm(relative[is_moving], axis=1), 90))
+    if errors[1].mean() < errors[2].mean():
+        camera = float(np.median(np.linalg.norm(flow - relative, axis=2)))
+    return Speeds(step * objects, step * camera)

@@ -22,7 +22,7 @@ from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
-from lib.optflow.speed import SUGGESTED_GAP, SpeedSurvey, measure_speed
+from lib.optflow.speed import SLOW_SPAN, SpeedSurvey, measure_speeds
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
 from lib.preprocessing.image import NO_NEIGHBORS, Neighbors
@@ -89,7 +89,7 @@ class FrameWindow:
     def read(self, idx: int) -> FrameFlow:
         """Return the flow and the neighbors of a frame, and move the window there."""
         flow, chosen = self._read_own(idx), idx
-        if self.joins_copies and (self.settings.frame_gap > 1 or _may_repeat(flow)):
+        if self.joins_copies and (self.settings.gap_at(idx) > 1 or _may_repeat(flow)):
             with suppress(InputError):  # An unusable file is reported when its frame is segmented.
                 chosen = choose_copy(self._find_copies(idx), self._read_own)
                 flow = flow if chosen == idx else self._read_own(chosen)
@@ -128,21 +128,19 @@ class FrameWindow:
 
     def _is_needed(self, source: int, target: int) -> bool:
         """Return False for a flow that, within a shot, only tests for a shot change."""
-        return abs(target - source) == self.settings.frame_gap or target in self._ends
+        return abs(target - source) == self.settings.gap_at(source) or target in self._ends
 
     def _estimate(self, source: int, target: int) -> np.ndarray:
         return estimate_direction(*self._show(source, target), self.settings.preset, self._image(target).name)
 
     def _measure_speed(self, idx: int) -> float:
-        """Return the speed of the objects in a frame. The slowest ones show only across several frames."""
+        """Return the speed of the objects in a frame."""
         adjacent = idx - 1 if idx else 1
-        distant = max(0, idx - SUGGESTED_GAP)
         if adjacent == self.n_frames or self.changes_shot(*sorted((idx, adjacent))):
             return 0.0
-        speed = measure_speed(*self._show(idx, adjacent), self.flow(idx, adjacent))
-        if speed or idx - distant < 2:
-            return speed
-        return measure_speed(*self._show(idx, distant), self._estimate(idx, distant)) / (idx - distant)
+        others = range(max(0, idx - SLOW_SPAN), idx) or [adjacent]
+        pairs = [self._show(idx, other) for other in others]
+        return measure_speeds([*(other for _, other in pairs), pairs[-1][0]]).objects
 
     def _read_own(self, idx: int) -> FrameFlow:
         """Return the flow and the neighbors of a frame, whether or not it is repeated."""
@@ -163,7 +161,8 @@ class FrameWindow:
 
     def _reach(self, idx: int, step: int) -> int:
         """Return the furthest frame of the shot within the gap, or else an index outside the video."""
-        if self.settings.frame_gap == 1:
+        gap = self.settings.gap_at(idx)
+        if gap == 1:
             return idx + step  # Raw composites take the flow across a shot change too.
 
         def continues(last: int) -> bool:
@@ -173,7 +172,7 @@ class FrameWindow:
             return self.n_frames if step > 0 else -1
         furthest = idx + step
         with suppress(InputError):  # An unusable file ends the shot, and is reported with its own frame.
-            while abs(furthest - idx) < self.settings.frame_gap and continues(furthest):
+            while abs(furthest - idx) < gap and continues(furthest):
                 furthest += step
         return furthest
 
@@ -215,7 +214,7 @@ class FrameWindow:
         show = partial(show_frame, recent=VideoContrast(), value_range=self.value_range)
         if 0 < source < target and not self._image(target).is_displayable:
             with suppress(InputError):
-                show(self._image(max(0, source - self.settings.frame_gap)))
+                show(self._image(max(0, source - self.settings.gap_at(source))))
         return to_uint8(show(self._image(source))), to_uint8(show(self._image(target)))
 
     def _read_stored(self, idx: int) -> np.ndarray:
@@ -253,7 +252,7 @@ class StreamWindow(FrameWindow):
 
     def _link(self, idx: int) -> int:
         """Fill the cache with the flow between a frame and its earlier neighbors."""
-        for earlier in {idx - 1, idx - self.settings.frame_gap}:
+        for earlier in {idx - 1, idx - self.settings.gap_at(idx)}:
             if earlier >= 0 and self._is_needed(earlier, idx):
                 self.flow(earlier, idx)
                 self.flow(idx, earlier)
@@ -275,7 +274,7 @@ class StreamWindow(FrameWindow):
 
     def _move(self, first: int, last: int) -> None:
         self.cache.keep(self._key, first, self.n_frames)
-        n_kept = SUGGESTED_GAP if self.settings.suggests_gap else self.settings.frame_gap
+        n_kept = SLOW_SPAN if self.settings.suggests_gap else self.settings.frame_gap
         for frames in (self._images, self._shown):
             frames.pop(first - n_kept, None)
 

@@ -22,6 +22,7 @@ from lib.optflow.consistency import stack_directions
 from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.settings import FlowSettings
+from lib.optflow.speed import choose_frame_gaps
 from lib.optflow.window import StreamWindow
 from lib.preprocessing.contrast import VideoContrast
 from lib.preprocessing.flow import FrameFlow
@@ -93,6 +94,8 @@ def open_frames(
         raise InputError("the video has no frame")
     n_threads = min(count_threads(segmenter.device, math.prod(first.shape), max_threads), len(video))
     is_guided = flow_settings.is_model_input or segmenter.model.inputs.is_flow
+    if flow_settings.chooses_gap and files.flow is None:
+        flow_settings = choose_frame_gaps(video, flow_settings)
     settings = flow_settings._replace(needs_steps=needs_steps) if needs_steps or is_guided else None
     with worker_threads(n_threads) as in_threads:
         mapper = partial(_map_until_stopped, in_threads)

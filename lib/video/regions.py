@@ -100,6 +100,12 @@ class FrameRegions:
             return np.zeros((len(self), n_channels), np.float32)
         return self.graph.embedding.astype(np.float32)
 
+    def scale_embedding(self, factor: float) -> Self:
+        """Return the frame with its embedding multiplied by a factor."""
+        if self.graph.embedding is None or factor == 1:
+            return self
+        return replace(self, graph=self.graph._replace(embedding=factor * self.graph.embedding))
+
     def average(self, values: np.ndarray, mask: np.ndarray) -> np.ndarray:
         """Average the values (R, ...) of the regions over the pixels of those in a mask (R,)."""
         return np.average(values[mask], axis=0, weights=self.graph.sizes[mask])

@@ -58,6 +58,8 @@ def accept_video(frames: Any, value_range: ValueRange | None) -> Video:
 
 def accept_channels(frames: Any, video: Video, settings: FlowSettings, flow: Any, extra: Any) -> FrameFiles:
     """Return the given flow and extra channels of a video, which may be paths or arrays."""
+    if flow is not None and settings.frame_gap > 1:
+        raise InputError("needs estimated flow, so it cannot be combined with `flow`", parameter="frame_gap")
     if isinstance(flow, str | PathLike):
         flow = open_video_flow(settings._replace(paths=[Path(flow)]), video)
     elif flow is not None:

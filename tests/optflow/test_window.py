@@ -17,10 +17,13 @@ import segment
 from helpers import fails_with, write_frames
 from lib.optflow import window
 from lib.optflow.estimation import estimate_direction
-from lib.optflow.speed import measure_speed
+from lib.optflow.speed import choose_frame_gaps, measure_speeds
+from lib.runtime.errors import InputError
 from lib.runtime.threads import worker_threads
 from lib.video.frames import FrameFiles, read_frames
+from lib.video.sources import accept_video
 from scenes import ASTRONAUT, GRAVEL, make_clip
+from ssn_superpixels import VideoGraph
 
 SHAPE = 96, 128
 SETTINGS = lib.FlowSettings("quick", drops_invalid=True)
@@ -181,7 +184,7 @@ def test_the_advice_reaches_hd_videos(speed, noise, is_slow, tmp_path, caplog):
         frames.append(rng.normal(frame, noise).clip(0, 255).astype(np.uint8))
     write_frames(tmp_path / "clip", frames)
     list(stream(tmp_path / "clip", SETTINGS._replace(suggests_gap=True)))
-    assert ("--frame_gap 4" in caplog.text) == is_slow
+    assert ("--frame_gap auto" in caplog.text) == is_slow
 
 
 @pytest.mark.parametrize("kind", ["video", "folder"])
@@ -205,7 +208,7 @@ def test_noise_in_a_plain_sky_does_not_make_a_still_object_move():
     rng, sky = np.random.default_rng(0), np.full((240, 320, 3), 150.0)
     sky[90:150, 120:200] = GRAVEL[:60, :80, None]
     frames = [rng.normal(sky, 20).clip(0, 255).astype(np.uint8) for _ in range(4)]
-    speeds = [measure_speed(*pair, estimate_direction(*pair, "quick")) for pair in pairwise(frames)]
+    speeds = [measure_speeds(pair).objects for pair in pairwise(frames)]
     assert speeds == [0, 0, 0]
 
 
@@ -220,3 +223,64 @@ def test_a_counter_that_wraps_does_not_reorder_frames_silently(
         file.rename(file.with_stem(f"DSC_{number:04}"))
     segment.main([*options, "--nspix=8"])
     assert caplog.text.count("have gaps") == caplog.text.count("DSC_0001.png to DSC_9998.png") == n_warnings
+
+
+def choose_gaps(frames, **settings):
+    return list(choose_frame_gaps(accept_video(frames, None), SETTINGS._replace(**settings)).chosen_gaps)
+
+
+@pytest.mark.parametrize(
+    ("motion", "gap"),
+    [
+        ({"speed": 0.3}, 5),
+        ({"speed": 2.3}, 3),
+        ({"speed": 6}, 1),
+        ({"speed": 1, "pan": 1.5}, 2),
+        ({"speed": 0, "noise": 8}, 1),
+    ],
+)
+def test_the_chosen_gap_follows_the_speed_of_the_objects_and_of_the_camera(motion, gap):
+    assert choose_gaps(film(8, **motion)[0]) == 8 * [gap]
+
+
+def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):
+    slow, fast = film(7, 0.5)[0], [frame[::-1] // 3 * (3, 1, 0) for frame in film(5, 6)[0]]
+    frames = np.uint8([*slow, *fast])
+    assert choose_gaps(frames) == 7 * [5] + 5 * [1]
+    assert "gap of 5 for frames 0 to 6" in caplog.text
+    assert len(set(choose_gaps(frames, single_shot=True))) == 1
+
+    write_frames(tmp_path / "clip", frames)
+    options = ["--flow", "--nspix=12", "--frame_gap=auto"]
+    segment.main(["--video=clip", *options, "--save_labels=video.h5"])
+    segment.main(["clip", *options, "--save_labels=labels/{name}.png"])
+    segmenter = lib.Segmenter.from_checkpoint("fast_flow")
+    for idx, others in {1: [0, 6], 9: [8, 10]}.items():
+        labels = segmenter(frames[idx], 12, neighbors=list(frames[others])).labels
+        with h5py.File("video.h5") as video:
+            np.testing.assert_array_equal(video["labels"][idx], labels)
+        np.testing.assert_array_equal(Image.open(f"labels/{idx}.png"), labels)
+
+
+def test_a_graph_takes_a_gap_but_links_adjacent_frames(caplog):
+    frames, segmenter = film(6, 0.5)[0], lib.Segmenter.from_checkpoint("fast_flow")
+    plain, five, auto = (VideoGraph(segmenter, frames, frame_gap=gap) for gap in (1, 5, "auto"))
+    np.testing.assert_array_equal(auto.supervoxels(8), five.supervoxels(8))
+    assert (plain.supervoxels(8) != five.supervoxels(8)).any()
+    assert [each.origins for each in auto._linked.frames] == [each.origins for each in plain._linked.frames]
+    caplog.clear()
+    VideoGraph(segmenter, frames, flow=np.zeros((5, *SHAPE, 2)), frame_gap="auto")
+    assert "gap" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("model", "options"),
+    [
+        *(("fast_flow", {"frame_gap": gap}) for gap in (0, 31, 2.5, "slow", None)),
+        ("fast_flow", {"frame_gap": 2, "flow": np.zeros((1, *SHAPE, 2))}),
+        ("fast", {"frame_gap": 2}),
+    ],
+)
+def test_a_graph_rejects_an_unusable_gap(model, options):
+    with pytest.raises(InputError, match="frame_gap"):
+        VideoGraph(lib.Segmenter.from_checkpoint(model), film(2, 1)[0], **options)
