@@ -46,7 +46,7 @@ def build_parser() -> cli.Parser:
         "this option, even without a folder, no file of --labels replaces another"
     )
     parser.add_argument("--corrections", type=existing_dir, nargs="?", const=[], metavar="FOLDER", help=text)
-    text = "write masks/ and overlay.mp4 to this folder"
+    text = "write masks/, overlay.mp4 and objects.csv to this folder"
     parser.add_argument("--out_dir", type=Path, default=Path("propagated"), metavar="DIR", help=text)
     text = "treat the pixels with this label as not annotated, and predict them too; default: none"
     cli.add_shared(parser, "ignore_label", help=text)
@@ -54,6 +54,7 @@ def build_parser() -> cli.Parser:
     parser.add_argument("--partial_masks", help=text, **FLAG)
     text = "declare that the video has no shot change, so that fast motion is not taken for one"
     parser.add_argument("--single_shot", help=text, **FLAG)
+    cli.add_gap_or_auto(parser, default="auto with --moving_objects, and otherwise 1")
     text = "load this checkpoint or pretrained model, which may be a base, adapted or flow model"
     cli.add_shared(parser, "comp_model_weights", aliases=["--weights", "--base_model_weights"], help=text)
     text = (
@@ -91,7 +92,10 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
             None if args.moving_objects == ALL_OBJECTS else args.moving_objects,
             single_shot=args.single_shot,
             propagation_weights=args.propagation_weights,
+            frame_gap=args.frame_gap or "auto",
         )
+    if args.frame_gap is None:
+        cli.warn_of_omitted_gap(args.comp_model_weights, segmenter)
     return lib.propagate_masks(
         segmenter,
         args.video,
@@ -102,6 +106,7 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
         partial=args.partial_masks,
         single_shot=args.single_shot,
         propagation_weights=args.propagation_weights,
+        frame_gap=args.frame_gap or 1,
     )
 
 

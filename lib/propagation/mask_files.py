@@ -15,7 +15,9 @@ from lib.discovery.motion import check_motion_channels
 from lib.files.atomic import atomic_path, check_distinct, name_failed_write, own_folder, prepare_out_dir
 from lib.files.marks import PROPAGATED, is_propagated, mark_mask
 from lib.files.videos import NEEDS_AV, Video, open_video
+from lib.optflow.settings import FrameGap
 from lib.outputs.drawing import draw_masks
+from lib.outputs.tables import OBJECT_COLUMNS, measure_objects, open_table
 from lib.outputs.video_writing import write_video
 from lib.pairing.listing import list_visible
 from lib.pairing.sequences import name_frames
@@ -37,6 +39,8 @@ from lib.video.linking import LinkedVideo, default_flow
 
 logger = logging.getLogger(__name__)
 
+_TABLE = "objects.csv"
+
 
 def propagate_masks(
     segmenter: Segmenter,
@@ -49,14 +53,16 @@ def propagate_masks(
     partial: bool = False,
     single_shot: bool = False,
     propagation_weights: Path | None = None,
+    frame_gap: FrameGap = 1,
 ) -> list[Path]:
-    """Write `masks/` and `overlay.mp4` for a video and the sources of its labels; return the mask files.
+    """Write `masks/`, `overlay.mp4` and `objects.csv` for a video and its labels; return the mask files.
 
     `corrections` lists the folders of edited outputs. If it is None, these are guessed among the labels. See
     `VideoGraph` for the other keywords. Raises `InputError` before any network runs if the labels cannot be
     used, or would be overwritten.
     """
     need("av", NEEDS_AV)
+    flow = default_flow(segmenter, frame_gap)
     with preparing_run():
         video, propagator = open_video(path), load_propagator(propagation_weights)
         frames, shape = video.files or name_frames(path, len(video)), next(video.read_raw()).shape
@@ -87,7 +93,6 @@ def propagate_masks(
         logger.warning("every frame is annotated; keep only the masks that you want to propagate")
 
     with own_folder(out_dir):
-        flow = default_flow(segmenter)
         graph = LinkedVideo(
             segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
@@ -107,9 +112,11 @@ def write_moving_objects(
     *,
     single_shot: bool = False,
     propagation_weights: Path | None = None,
+    frame_gap: FrameGap = "auto",
 ) -> list[Path]:
     """Write the outputs of `propagate_masks` for `VideoGraph.moving_objects`, and return the mask files."""
     need("av", NEEDS_AV)
+    flow = default_flow(segmenter, frame_gap)
     check_motion_channels(segmenter.model.n_motion_features)
     with preparing_run():
         video, propagator = open_video(path), load_propagator(propagation_weights)
@@ -117,7 +124,6 @@ def write_moving_objects(
         files, overlay = _name_outputs(out_dir, path, frames, annotations=[])
 
     with own_folder(out_dir):
-        flow = default_flow(segmenter)
         graph = LinkedVideo(
             segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
@@ -157,12 +163,18 @@ def _write_outputs(
 ) -> None:
     """Write pairs of a frame and its mask, the masks in the format of `stored`."""
     prepare_out_dir(files[0].parent)
+    table = overlay.with_name(_TABLE)
     with name_failed_write(overlay.parent):  # An interrupted run must not leave the results of two runs.
-        for file in chain([overlay], filter(is_propagated, files)):
+        for file in chain([overlay, table], filter(is_propagated, files)):
             file.unlink(missing_ok=True)
-    with write_video(overlay, next(video.read_raw()).shape, video) as append:
-        for file, (image_rgb, mask) in zip(files, results, strict=True):
+    with (
+        write_video(overlay, next(video.read_raw()).shape, video) as append,
+        open_table(table, ["frame", "time", *OBJECT_COLUMNS]) as writer,
+    ):
+        for idx, (file, (image_rgb, mask)) in enumerate(zip(files, results, strict=True)):
             write_mask(stored.to_image(mask), file)
+            when = {"frame": idx, "time": round(float(video.times[idx]), 6)}
+            writer.writerows(when | row for row in measure_objects(mask))
             with name_failed_write(overlay):
                 append(draw_masks(image_rgb, mask))
             stop_flag.raise_if_set()
@@ -178,7 +190,8 @@ def _name_outputs(
     masks, overlay = [out_dir / "masks" / f"{frame.stem}.png" for frame in frames], out_dir / "overlay.mp4"
     video = [path, *frames]
     inputs = [*((file, "the video") for file in video), *((file, "an annotation") for file in annotations)]
-    check_distinct(inputs, [(file, f"the output {file.name} in `out_dir`") for file in (*masks, overlay)])
+    outputs = *masks, overlay, out_dir / _TABLE
+    check_distinct(inputs, [(file, f"the output {file.name} in `out_dir`") for file in outputs])
     for file in masks:
         if file.exists() and not is_propagated(file):
             advice = "move it to a folder for `corrections`, or choose another `out_dir`"

@@ -1,5 +1,6 @@
 """`propagate_masks.py --moving_objects` writes the outputs of a propagation, without annotations."""
 
+import csv
 import logging
 import shutil
 from pathlib import Path
@@ -89,3 +90,38 @@ def test_a_model_without_motion_is_rejected_before_the_graph_is_built(monkeypatc
 )
 def test_wrong_options_are_named(options, named, capsys):
     assert named in fails_with(propagate_masks.main, ["clip", *options], capsys)
+
+
+@pytest.mark.parametrize("source", ["--moving_objects", "--labels=00000.png"])
+def test_the_table_describes_the_masks(source):
+    write_video(av, Path("clip.mp4"), FRAMES, shape=FRAMES.shape[1:3])
+    Image.fromarray(np.uint8(50 * TRUTH[0])).save("00000.png")
+    masks, times = run("clip.mp4", source), lib.open_video(Path("clip.mp4")).times
+    with Path("propagated/objects.csv").open(encoding="utf-8-sig") as file:
+        rows = [{name: float(value) for name, value in row.items()} for row in csv.DictReader(file)]
+    expected = []
+    for idx, mask in enumerate(masks):
+        for label in np.unique(mask)[1:]:
+            y, x = np.nonzero(mask == label)
+            row = {"frame": idx, "time": times[idx], "label": label, "area": len(x)}
+            row |= {"centroid_x": x.mean(), "centroid_y": y.mean(), "box_x": x.min(), "box_y": y.min()}
+            row |= {"box_width": np.ptp(x) + 1, "box_height": np.ptp(y) + 1}
+            expected.append(pytest.approx(row, abs=0.01))
+    assert len(rows) >= 8
+    assert rows == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "is_chosen"),
+    [
+        (["--moving_objects"], True),
+        (["--moving_objects", "--frame_gap=1"], False),
+        (["--labels=0.png"], False),
+        (["--labels=0.png", "--frame_gap=auto"], True),
+    ],
+)
+def test_only_the_search_chooses_its_gap_by_default(options, is_chosen, caplog):
+    Image.fromarray(np.uint8(TRUTH[0])).save("0.png")
+    with caplog.at_level(logging.INFO):
+        run("clip", *options)
+    assert ("frame gap of 2" in caplog.text) == is_chosen
