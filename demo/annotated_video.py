@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     import numpy as np
 
     from demo.settings import Settings
-    from lib.propagation.corrections import Keyframe
-    from lib.video.linking import LinkedVideo
+    from lib.video_objects.corrections import Keyframe
+    from lib.video_objects.linking import LinkedVideo
 
 Report = Callable[[str, int, int], None]  # It takes a stage, and the numbers of finished and of all frames.
 
@@ -141,7 +141,7 @@ class AnnotatedVideo:
 
     def keyframes(self, marks: Marks) -> dict[int, Keyframe]:
         """Return the annotated frames, in order."""
-        from lib.propagation.corrections import correct_keyframe
+        from lib.video_objects.corrections import correct_keyframe
 
         result = self.find_result(marks)
         keyframes = dict(result.keyframes) if result else {}
@@ -159,7 +159,7 @@ class AnnotatedVideo:
 
     def propagate(self, marks: Marks, weights: str, device: Any, report: Report) -> None:
         """Propagate the keyframes. The first call with a checkpoint builds the graph."""
-        from lib.propagation.corrections import propagate_keyframes
+        from lib.video_objects.corrections import propagate_keyframes
 
         start_time = time.perf_counter()
         report("Reading the keyframes", 0, len(self.frames))
@@ -204,7 +204,7 @@ class AnnotatedVideo:
     def _build_graph(self, weights: str, device: Any, report: Report) -> LinkedVideo:
         """Return the graph for a checkpoint. The last one is kept."""
         from lib.video.frames import FrameFiles
-        from lib.video.linking import LinkedVideo, default_flow
+        from lib.video_objects.linking import LinkedVideo, default_flow
 
         graph = self._graph  # Another thread may call `free_memory`.
         if graph is None or graph[0] != weights:

@@ -38,6 +38,8 @@ _MOVED = {
     "recipe": "training",
     "settling": "postprocessing.refinement",
     "training_run": "training",
+    "video.graph": "video_objects.graph",
+    "video.linking": "video_objects.linking",
     "video.propagator": "propagation.propagator",
     "weights": "checkpoints.weights",
 }

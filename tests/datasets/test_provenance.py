@@ -12,9 +12,9 @@ import eval_base_model
 import lib
 import train_base_model
 from lib.datasets import provenance
-from lib.propagation.mask_files import write_mask
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.training.data import prepare_data
+from lib.video_objects.mask_files import write_mask
 from scenes import make_clip, make_scenes, write_scenes
 
 

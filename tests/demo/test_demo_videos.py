@@ -26,7 +26,7 @@ from demo.settings import Settings
 from demo.visitor import Visitor, Visitors
 from helpers import write_video
 from lib.runtime.errors import InputError
-from lib.video import linking
+from lib.video_objects import linking
 from scenes import make_two_disks
 
 av = pytest.importorskip("av")

@@ -12,8 +12,8 @@ from PIL import Image
 import lib
 import propagate_masks
 from helpers import fails_with, write_frames, write_video
-from lib.propagation import mask_files
 from lib.runtime.errors import InputError
+from lib.video_objects import mask_files
 from scenes import make_two_disks
 
 av = pytest.importorskip("av")

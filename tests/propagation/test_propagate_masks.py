@@ -13,7 +13,7 @@ import propagate_masks
 from helpers import fails_with, write_frames, write_video
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
 from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, default_flow
+from lib.video_objects.linking import LinkedVideo, default_flow
 from mask_formats import FOLDER, FORMATS as WRITERS
 from scenes import make_clip
 
@@ -138,7 +138,7 @@ def boxes(tmp_path_factory):
 def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_added(name, boxes, monkeypatch):
     video, graph, masks = boxes
     # The graph does not depend on the annotations, so all runs share it.
-    monkeypatch.setattr("lib.propagation.mask_files.LinkedVideo", lambda *_, **__: graph)
+    monkeypatch.setattr("lib.video_objects.mask_files.LinkedVideo", lambda *_, **__: graph)
 
     def find_labels(*options):
         """Return the value or color at the center of each box, and of the background, in each frame."""
@@ -172,7 +172,7 @@ def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_ad
 @pytest.mark.parametrize("kept", [[], [2]])
 def test_an_object_that_a_correction_erases_stays_away(options, kept, boxes, monkeypatch, caplog):
     video, graph, masks = boxes
-    monkeypatch.setattr("lib.propagation.mask_files.LinkedVideo", lambda *_, **__: graph)
+    monkeypatch.setattr("lib.video_objects.mask_files.LinkedVideo", lambda *_, **__: graph)
     corrected = masks[1] * np.isin(masks[1], kept)
     Path("new").mkdir()
     Image.fromarray(corrected).save("new/00001.png")
@@ -229,7 +229,7 @@ def test_a_mask_that_is_edited_during_a_run_is_kept(monkeypatch, caplog):
         Image.fromarray(~MASKS[2]).save("out/masks/2.png")
         return image_rgb
 
-    monkeypatch.setattr("lib.propagation.mask_files.draw_masks", edit_the_last_mask)
+    monkeypatch.setattr("lib.video_objects.mask_files.draw_masks", edit_the_last_mask)
     np.testing.assert_array_equal(run()[2], ~MASKS[2])
     assert "2.png was edited during this run" in caplog.text
 
@@ -242,7 +242,7 @@ def test_an_interrupted_run_leaves_nothing_of_the_run_before(monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("lib.propagation.mask_files.draw_masks", interrupt)
+    monkeypatch.setattr("lib.video_objects.mask_files.draw_masks", interrupt)
     with pytest.raises(KeyboardInterrupt):
         run()
     assert [file.name for file in Path("out").rglob("*.*")] == ["0.png"]

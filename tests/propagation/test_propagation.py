@@ -12,9 +12,9 @@ from lib.networks.detector import ContourNetwork
 from lib.propagation.masks import measure_labels
 from lib.propagation.memory import Memory
 from lib.propagation.region_tensors import Links, Regions, to_tensor
-from lib.video.linking import LinkedVideo, default_flow
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_channels, accept_video
+from lib.video_objects.linking import LinkedVideo, default_flow
 from scenes import make_clip, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 

@@ -21,8 +21,8 @@ from lib.runtime.signals import stop_flag
 from lib.segmenter import Segmenter
 from lib.training.scenes.click_scenes import ClickData, SceneGenerator
 from lib.training.scenes.propagation_clips import ClipGenerator
-from lib.video.graph import VideoGraph
 from lib.video.tracks import count_overlaps
+from lib.video_objects.graph import VideoGraph
 
 logger = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from lib.runtime.notices import hides_progress
 from lib.segmenter import Segmenter
 from lib.training.scenes.propagation_clips import ClipGenerator
 from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, default_flow
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_video
+from lib.video_objects.linking import LinkedVideo, default_flow
 
 logger = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from lib.runtime.notices import RESULT, hides_progress
 from lib.runtime.signals import preparing_run, stop_flag
 from lib.segmenter import Segmenter
 from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, default_flow
+from lib.video_objects.linking import LinkedVideo, default_flow
 
 logger = logging.getLogger(__name__)
 

@@ -16,11 +16,11 @@ from lib.runtime.errors import InputError, count_text, size_text
 from lib.runtime.memory import check_memory
 from lib.runtime.scalars import to_count
 from lib.segmenter import Segmenter
-from lib.video.linking import N_SPIXELS, LinkedVideo, default_flow
 from lib.video.nodes import SpaceTimeGraph, check_node_features, connect_superpixels
 from lib.video.regions import find_shots
 from lib.video.sources import MEMORY_ADVICE, accept_channels, accept_video
 from lib.video.tracking import check_segmenter
+from lib.video_objects.linking import N_SPIXELS, LinkedVideo, default_flow
 
 if TYPE_CHECKING:
     from torch_geometric.data import Data

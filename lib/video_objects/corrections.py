@@ -17,9 +17,9 @@ from lib.outputs.drawing import draw_masks
 from lib.outputs.video_writing import write_video
 from lib.pairing.sequences import name_frames
 from lib.propagation.keyframe_files import AnnotatedFrames
-from lib.propagation.mask_files import write_mask
 from lib.runtime.defaults import VOID
-from lib.video.linking import LinkedVideo
+from lib.video_objects.linking import LinkedVideo
+from lib.video_objects.mask_files import write_mask
 
 Progress = Callable[[Iterable, int], Iterable]  # as for `LinkedVideo`
 

@@ -1,0 +1,1 @@
+"""The public classes for whole videos, and the files of their masks."""
