@@ -18,7 +18,7 @@ from skimage.color import gray2rgb
 from skimage.draw import ellipse
 
 from benchmarks.benchmark_propagation import region_similarity
-from lib.cli.types import positive_int
+from lib.cli.types import non_negative_int, positive_int
 from lib.runtime.memory import keep_freed_memory
 from ssn_superpixels import Segmenter, VideoGraph
 
@@ -113,11 +113,14 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     parser.add_argument("--propagation_weights", type=Path, help=text)
     text = "generate this many clips of each situation"
     parser.add_argument("--n_clips", type=positive_int, default=10, help=text)
+    parser.add_argument(
+        "--first_seed", type=non_negative_int, default=0, help="start with the clip of this seed"
+    )
     args = parser.parse_args(argv)
     segmenter, means = Segmenter.from_checkpoint("fast_flow"), {}
     for situation in SITUATIONS:
         scores = []
-        for seed in range(args.n_clips):
+        for seed in range(args.first_seed, args.first_seed + args.n_clips):
             frames, truth = draw_clip(situation, seed)
             graph = VideoGraph(
                 segmenter, frames, propagation_weights=args.propagation_weights, single_shot=True

@@ -116,10 +116,10 @@ def _vote(dataset: Any, idx: int) -> Background:
         if not isinstance(first_file, LabelMapFile):  # An annotation file states what its objects are.
             return 0
     if not isinstance(dataset, FileDataset):
-        return _find_border_label(check_image(dataset[idx]).annotations[0])
+        return find_border_label(check_image(dataset[idx]).annotations[0])
     files = dataset.label_files[idx]
     labels = dataset.read(dataset.image_files[idx], files).annotations[0]  # Indexing would estimate the flow.
-    label = _find_border_label(labels)
+    label = find_border_label(labels)
     with suppress(UnidentifiedImageError), Image.open(files[0]) as mask:
         if label and mask.mode in ("RGB", "RGBA"):
             colors = _read_colors(dataset, idx, labels)[labels == label]
@@ -134,7 +134,7 @@ def _read_colors(dataset: FileDataset, idx: int, labels: np.ndarray) -> np.ndarr
     return np.dstack(3 * [labels])  # The labels of a file without colors count as gray values.
 
 
-def _find_border_label(labels: np.ndarray) -> int:
+def find_border_label(labels: np.ndarray) -> int:
     """Return the most frequent label of the border. If 0 occurs there, another label needs a majority."""
     is_annotated = labels != VOID
     if is_annotated.mean() > 0.5:  # Void is then a margin around the scene, and not its background.

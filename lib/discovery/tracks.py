@@ -8,8 +8,8 @@ from scipy.sparse import csr_array
 from scipy.sparse.csgraph import connected_components
 
 from lib.discovery.proposals import Proposal, iou, measure_outline
-from lib.propagation.exits import AREA_DECAY, MIN_VISIBLE
 from lib.propagation.keyframes import Keyframes
+from lib.propagation.object_motion import ObjectMotion
 from lib.propagation.propagator import Propagator
 from lib.propagation.sweeps import Sweeper
 from lib.video.regions import FrameRegions
@@ -25,11 +25,18 @@ _MIN_MEMBER_AREA, _MIN_MEMBER_IOU = 0.15, 0.6
 _MIN_APART = 0.15  # fraction of the frames of a group; an occlusion divides a single object in fewer frames
 
 
-def follow_proposal(network: Propagator, frames: Sequence[FrameRegions], seed: Proposal) -> Track:
-    """Propagate a proposal in both directions, until its object is lost."""
+def follow_proposal(
+    network: Propagator, frames: Sequence[FrameRegions], seed: Proposal, context: np.ndarray | None = None
+) -> Track:
+    """Propagate a proposal in both directions, until its object is lost.
+
+    If it is a part of an object, `context` (R,) is the rest, which keeps the part from spreading.
+    """
+    masks = [seed.mask] if context is None else [seed.mask, context]
+    fractions = csr_array(np.column_stack([~np.any(masks, axis=0), *masks]).astype(np.float32))
     track = {seed.frame_idx: seed.mask}
     for direction in (-1, 1):
-        track.update(_follow(network, frames, seed, direction))
+        track.update(_follow(network, frames, seed, Keyframes({seed.frame_idx: fractions}), direction))
     return track
 
 
@@ -65,32 +72,28 @@ def label_regions(frames: Sequence[FrameRegions], tracks: Sequence[Track]) -> li
 
 
 def _follow(
-    network: Propagator, frames: Sequence[FrameRegions], seed: Proposal, direction: int
+    network: Propagator, frames: Sequence[FrameRegions], seed: Proposal, keyframes: Keyframes, direction: int
 ) -> Iterator[tuple[int, np.ndarray]]:
     """Yield the frames in which an object is visible, with the parts of its mask that it can reach."""
-    sweeper = Sweeper(network, frames, np.array([True, False]), recalls_hidden=False)
     idx, mask, last = seed.frame_idx, seed.mask, len(frames) - 1 if direction > 0 else 0
-    keyframes = Keyframes({idx: csr_array(np.column_stack([~mask, mask]).astype(np.float32))})
+    sweeper = Sweeper(network, frames, np.arange(keyframes.given[idx].shape[1]) == 0, recalls_hidden=False)
     estimates = sweeper.sweep(sweeper.start(idx, keyframes), last, keyframes)
-    area, velocity, n_hidden = 0.0, np.zeros(2), 0
+    motion, n_hidden = ObjectMotion(1), 0
     while n_hidden <= _MAX_HIDDEN:
         frame = frames[idx]
-        if (visible := frame.graph.sizes @ mask) > MIN_VISIBLE * area:
+        flow = frame.forward if direction > 0 else frame.backward
+        motion.observe(mask[None], frame.graph.sizes, frame.centers, flow)
+        if motion.is_visible[0]:
             yield idx, mask
-            area, n_hidden = max(visible, AREA_DECAY * area), 0
-            # The flow of an object becomes unreliable as it vanishes, so its earlier velocity then prevails.
-            flow = frame.average(frame.forward if direction > 0 else frame.backward, mask)
-            velocity += (visible / area) ** 2 * (flow - velocity)
-            center = frame.average(frame.centers, mask)
-            is_at_border = 1 - measure_outline(frame, mask)[1] > _EXIT_OUTLINE
-        n_hidden += 1
-        expected = center + n_hidden * velocity
+            n_hidden, is_at_border = 0, 1 - measure_outline(frame, mask)[1] > _EXIT_OUTLINE
+        n_hidden, velocity = n_hidden + 1, motion.velocities[0]
+        expected = motion.centers[0] + n_hidden * velocity
         is_outside = np.any((expected < 0) | (expected > frame.graph.leaves.shape))
         if idx == last or (n_hidden > 1 and (is_at_border or is_outside)):
             return
 
         idx, mask = idx + direction, next(estimates).probabilities.toarray()[:, 1] > 1 / 2
-        reach = _REACH * math.sqrt(area) + n_hidden * np.linalg.norm(velocity) / 2
+        reach = _REACH * math.sqrt(motion.areas[0]) + n_hidden * np.linalg.norm(velocity) / 2
         is_near = np.linalg.norm(frames[idx].centers - expected, axis=1) < reach
         components = label_components(frames[idx], mask)
         mask &= np.isin(components, components[mask & is_near])

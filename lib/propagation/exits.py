@@ -6,6 +6,7 @@ holds for any weights of the network.
 
 import numpy as np
 
+from lib.propagation.object_motion import ObjectMotion
 from lib.propagation.region_tensors import Regions
 
 # These are fractions of the diagonal of the frame.
@@ -14,9 +15,6 @@ _MAX_RADIUS = 1 / 8  # A label that has spread farther is a large object, a crow
 
 _N_STEPS_AHEAD = 2  # The network can lose a leaving object this many frames before its center is outside.
 _MIN_OUTWARD = 0.3  # fraction of the speed; an object that vanishes while it follows the border is occluded
-# Less than this fraction of the recent area of an object is a remnant that clings to the background.
-MIN_VISIBLE = 0.1
-AREA_DECAY = 0.9  # per frame, so that an object that recedes stays visible
 
 
 class ExitRule:
@@ -25,10 +23,9 @@ class ExitRule:
     Parameters
     ----------
     is_background : ndarray, shape (C,), bool
-        True for the background. Without one, the labels are classes, to which the rule does not apply.
-    is_expected : ndarray, shape (C,), bool
-        True for the labels that a keyframe ahead shows. If they leave in this sweep, they may return
-        anywhere.
+        True for the background.
+    is_exempt : ndarray, shape (C,), bool
+        True for the labels that may return anywhere: classes, and those that a keyframe ahead shows.
 
     Attributes
     ----------
@@ -36,12 +33,12 @@ class ExitRule:
         Where each object has left, as row and column. The other labels have NaN.
     """
 
-    def __init__(self, is_background: np.ndarray, is_expected: np.ndarray) -> None:
+    def __init__(self, is_background: np.ndarray, is_exempt: np.ndarray) -> None:
         n_labels = len(is_background)
         self.positions = np.full((n_labels, 2), np.nan)
         self._is_background = is_background
-        self._is_exempt = is_background | is_expected | ~is_background.any()
-        self._areas, self._velocities = np.zeros(n_labels), np.zeros((n_labels, 2))
+        self._is_exempt = is_background | is_exempt
+        self._motion = ObjectMotion(n_labels)
 
     def recall(self, positions: np.ndarray) -> None:
         """Take over the exits of a sweep that has ended at the keyframe of this one, from either side."""
@@ -49,19 +46,13 @@ class ExitRule:
 
     def observe(self, regions: Regions, probabilities: np.ndarray) -> None:
         """Note which objects of a frame are about to cross its border, given its labels (R, C)."""
-        weights = (probabilities > 1 / 2).T * regions.sizes.numpy()  # (C, R)
-        points, areas = regions.centers.numpy(), weights.sum(axis=1)
-        visible = np.flatnonzero(areas > MIN_VISIBLE * self._areas)
-        weights, areas = weights[visible] / areas[visible, None], areas[visible]
-        centers = weights @ points
-        variances = (weights @ points**2 - centers**2).sum(axis=1)
+        masks, sizes, points = (probabilities > 1 / 2).T, regions.sizes.numpy(), regions.centers.numpy()
+        self._motion.observe(masks, sizes, points, regions.incoming.numpy())
+        visible = self._motion.is_visible
+        centers, velocities = self._motion.centers[visible], self._motion.velocities[visible]
+        weights = masks[visible] * sizes
+        variances = (weights @ points**2 / weights.sum(axis=1, keepdims=True) - centers**2).sum(axis=1)
         self._is_exempt[visible] |= variances > (_MAX_RADIUS * regions.diagonal) ** 2
-
-        # The flow of an object becomes unreliable as it vanishes, so its earlier velocity then prevails.
-        self._areas[visible] = np.maximum(areas, AREA_DECAY * self._areas[visible])
-        change = weights @ regions.incoming.numpy() - self._velocities[visible]
-        self._velocities[visible] += (areas / self._areas[visible])[:, None] ** 2 * change
-        velocities = self._velocities[visible]
 
         margins = np.hstack([centers - points.min(axis=0), points.max(axis=0) - centers])  # to the four sides
         outward = np.hstack([-velocities, velocities])

@@ -6,18 +6,20 @@ keyframe, its mask is copied pixel by pixel instead.
 """
 
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice, pairwise
 from numbers import Integral
 
 import numpy as np
 from scipy.sparse import csr_array
 
+from lib.datasets.backgrounds import find_border_label
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.preprocessing.image import Array, Picture, as_array, drop_leading_axes
 from lib.propagation.keyframes import Keyframes
 from lib.propagation.propagator import Propagator
 from lib.propagation.sweeps import Estimate, Sweeper
+from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.video.regions import FrameRegions, find_shots
 from lib.video.tracks import count_overlaps
@@ -26,56 +28,86 @@ logger = logging.getLogger(__name__)
 
 _BACKGROUND = 0
 _MAX_LISTED = 10  # labels or frames in a warning
+# A guessed pixel of a keyframe has this weight. The label that arrives from the other keyframes has the rest.
+_GUESS_WEIGHT = 0.5
 _MIN_ARRIVED = 0.2  # fraction of an erased object; less is usually the remainder of one that has left
 
 
-class Propagation:
-    """The propagation of one set of masks; see `VideoGraph.propagate` for the arguments and the errors.
+def propagate_shots(
+    network: Propagator,
+    frames: Sequence[FrameRegions],
+    read_pictures: Callable[[], Iterator[Picture]],
+    masks: dict[int, np.ndarray],
+    ignore_label: int | None,
+    *,
+    partial: bool,
+    corrected: Collection[int],
+    guessed: Mapping[int, np.ndarray],
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield each frame (H, W, 3) with its mask (H, W) of `VideoGraph.propagate`, for `check_masks`'s result.
 
-    The masks of the `corrected` frames are complete, even if the others are partial.
+    The masks of the `corrected` frames are complete, even if the others are partial. In some frames,
+    `guessed` (H, W) marks the pixels whose labels come from an earlier propagation, and not from the user.
     """
+    dtype, fill = np.result_type(*masks.values()), _BACKGROUND if ignore_label is None else int(ignore_label)
+    if np.array(fill).astype(dtype).item() != fill:
+        dtype = np.promote_types(dtype, np.min_scalar_type(fill))
+    of_keyframes = {}
+    if partial:
+        masks = _drop_blank_masks(masks, ignore_label, corrected)
+        needed = enumerate(islice(read_pictures(), max(masks) + 1))
+        of_keyframes = {idx: picture for idx, picture in needed if idx in masks}
+    pictures = read_pictures()
+    for shot in find_shots(frames):
+        if own := {idx: masks[idx].astype(dtype, copy=False) for idx in shot if idx in masks}:
+            propagation = _Propagation(
+                network, frames, own, ignore_label, corrected, guessed, partial=partial
+            )
+            if partial:
+                propagation.carry_objects(list(own), of_keyframes)
+                propagation.carry_objects(list(own)[::-1], of_keyframes)
+            yield from propagation.run(shot, pictures)
+            continue
+        text = (
+            "frames %d to %d form a shot without a mask, so no object is labeled in them; if the video has "
+            "no shot change, use --single_shot, or single_shot=True in Python"
+        )
+        logger.warning(text, shot[0], shot[-1])
+        for picture in islice(pictures, len(shot)):
+            yield picture.original_rgb, np.full(picture.shape, fill, dtype)
+
+
+class _Propagation:
+    """The propagation of the masks of one shot, which knows only the labels of these masks."""
 
     def __init__(
         self,
         network: Propagator,
         frames: Sequence[FrameRegions],
-        shape: tuple[int, int, int],
-        masks: Mapping[int, Array],
+        masks: dict[int, np.ndarray],
         ignore_label: int | None,
         corrected: Collection[int],
+        guessed: Mapping[int, np.ndarray],
+        *,
         partial: bool,
     ) -> None:
-        self._frames, self._corrected = frames, corrected
-        self._masks, self._ignore_label = check_masks(masks, shape, ignore_label), ignore_label
-        values = np.unique(np.concatenate([np.unique(mask) for mask in self._masks.values()]))
-        self._fill = _BACKGROUND if ignore_label is None else int(ignore_label)
-        if np.array(self._fill).astype(values.dtype).item() != self._fill:
-            values = values.astype(np.promote_types(values.dtype, np.min_scalar_type(self._fill)))
+        self._frames, self._masks, self._ignore_label = frames, masks, ignore_label
+        self._corrected, self._guessed = corrected, guessed
+        values = np.unique(np.concatenate([np.unique(mask) for mask in masks.values()]))
         self._values = values[_is_annotated(values, ignore_label)]  # of the C labels
         self._is_object = self._values != _BACKGROUND
-        self._sweeper = Sweeper(network, frames, ~self._is_object, recalls_hidden=partial)
-        self._complete = corrected if partial else self._masks.keys()  # Only these masks can end an object.
+        # As in a dataset, 0 is the background unless another label dominates the border of most masks.
+        votes = [
+            find_border_label(np.where(_is_annotated(mask, ignore_label), mask.astype(int), VOID))
+            for mask in masks.values()
+        ]
+        has_classes = 2 * np.count_nonzero(votes) > len(votes)
+        self._sweeper = Sweeper(
+            network, frames, ~self._is_object, recalls_hidden=partial, has_classes=bool(has_classes)
+        )
+        self._complete = corrected if partial else masks.keys()  # Only these masks can end an object.
 
-    def complete_masks(self, pictures: Iterable[Picture]) -> None:
-        """Carry the objects that a partial mask lacks into its background."""
-        objects = self._values[self._is_object]
-        shown = {
-            idx: mask
-            for idx, mask in self._masks.items()
-            if np.isin(mask, objects).any() or idx in self._corrected
-        }
-        if blank := sorted(self._masks.keys() - shown.keys()):
-            text = "blank partial masks are ignored: %s; only a complete mask can end an object"
-            logger.warning(text, _list_numbers("frame", np.array(blank)))
-        self._masks = shown or self._masks
-        needed = enumerate(islice(pictures, max(self._masks) + 1))
-        of_keyframes = {idx: picture for idx, picture in needed if idx in self._masks}
-        for shot in find_shots(self._frames):
-            keys = [idx for idx in shot if idx in self._masks]
-            self._carry_objects(keys, of_keyframes)
-            self._carry_objects(keys[::-1], of_keyframes)
-
-    def _carry_objects(self, keys: Sequence[int], pictures: Mapping[int, Picture]) -> None:
+    def carry_objects(self, keys: Sequence[int], pictures: Mapping[int, Picture]) -> None:
         """Add the objects of each keyframe to the following ones, also if some of these hide them."""
         passed, is_known, views = {}, np.zeros_like(self._is_object), Keyframes({})
         is_shown = np.array([np.isin(self._values, self._masks[idx]) for idx in keys])
@@ -97,26 +129,9 @@ class Propagation:
             is_added = (self._masks[target] == _BACKGROUND) & np.isin(carried, missing)
             self._masks[target] = np.where(is_added, carried, self._masks[target])
 
-    def run(self, pictures: Iterator[Picture]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield each frame (H, W, 3) with its mask (H, W)."""
-        for shot in find_shots(self._frames):
-            keys = [idx for idx in shot if idx in self._masks]
-            if keys:
-                yield from self._run_shot(shot, keys, pictures)
-                continue
-            text = (
-                "frames %d to %d form a shot without a mask, so no object is labeled in them; if the video "
-                "has no shot change, use --single_shot, or single_shot=True in Python"
-            )
-            logger.warning(text, shot[0], shot[-1])
-            for _, picture in zip(shot, pictures, strict=False):
-                yield picture.original_rgb, np.full(picture.shape, self._fill, self._values.dtype)
-
-    def _run_shot(
-        self, shot: range, keys: Sequence[int], pictures: Iterator[Picture]
-    ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield the frames of a shot with their masks, and warn of objects that get no region."""
-        given = {idx: self._measure(idx) for idx in keys}
+    def run(self, shot: range, pictures: Iterator[Picture]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yield the frames of the shot with their masks, and warn of objects that get no region."""
+        given = {idx: self._measure(idx) for idx in self._masks}
         is_lost = (sum(fractions.sum(axis=0) for fractions in given.values()) > 0) & self._is_object
         is_missed = np.zeros_like(is_lost)  # In a still scene, an object is copied without having a region.
         for idx, estimates, picture in zip(shot, self._estimate_shot(shot, given), pictures, strict=False):
@@ -210,7 +225,11 @@ class Propagation:
         labels = np.where(
             _is_annotated(mask, self._ignore_label), np.searchsorted(self._values, mask), OUTSIDE
         )
-        return measure_labels(self._frames[idx], labels, len(self._values))
+        fractions = measure_labels(self._frames[idx], labels, len(self._values))
+        if idx not in self._guessed:
+            return fractions
+        guesses = np.where(self._guessed[idx], labels, OUTSIDE)
+        return fractions - (1 - _GUESS_WEIGHT) * measure_labels(self._frames[idx], guesses, len(self._values))
 
 
 def measure_labels(frame: FrameRegions, labels: np.ndarray, n_labels: int) -> csr_array:
@@ -246,6 +265,21 @@ def check_masks(
     if not checked:
         raise InputError("no mask has an annotated pixel")
     return checked
+
+
+def _drop_blank_masks(
+    masks: dict[int, np.ndarray], ignore_label: int | None, corrected: Collection[int]
+) -> dict[int, np.ndarray]:
+    """Return the partial masks that show an object, or all of them if none does."""
+    shown = {
+        idx: mask
+        for idx, mask in masks.items()
+        if idx in corrected or np.any(_is_annotated(mask, ignore_label) & (mask != _BACKGROUND))
+    }
+    if blank := sorted(masks.keys() - shown.keys()):
+        text = "blank partial masks are ignored: %s; only a complete mask can end an object"
+        logger.warning(text, _list_numbers("frame", np.array(blank)))
+    return shown or masks
 
 
 def _is_annotated(mask: np.ndarray, ignore_label: int | None) -> np.ndarray:

@@ -47,7 +47,8 @@ class Estimate(NamedTuple):
 class Sweeper:
     """Run the network over the frames of a video, for C labels, of which at most one `is_background`.
 
-    If it `recalls_hidden`, an object is remembered however many keyframes lack it.
+    If it `recalls_hidden`, an object is remembered however many keyframes lack it. If it `has_classes`, its
+    labels are not objects, so they may leave the frame and return anywhere.
     """
 
     def __init__(
@@ -55,10 +56,13 @@ class Sweeper:
         network: Propagator,
         frames: Sequence[FrameRegions],
         is_background: np.ndarray,
+        *,
         recalls_hidden: bool,
+        has_classes: bool = False,
     ) -> None:
         self._network, self._frames, self._n_embedding = network, frames, count_embedding(frames)
         self._is_background, self._recalls_hidden = torch.from_numpy(is_background), recalls_hidden
+        self._has_classes = has_classes or not is_background.any()
 
     @network_inference()
     def start(self, idx: int, keyframes: Keyframes, arrived: Estimate | None = None) -> Estimate:
@@ -73,6 +77,8 @@ class Sweeper:
             predicted = self._step(regions, regions, Links.to_itself(regions), labels, memory)
         else:
             predicted = arrived.probabilities.toarray()
+        # A region that is mostly annotated, if only by guesses, gets no object that the keyframe lacks.
+        predicted[np.ix_(missing <= 1 / 2, given.sum(axis=0) == 0)] = 0
         return Estimate(idx, csr_array(given + missing[:, None] * predicted), np.ones(len(missing), bool))
 
     def sweep(self, key: Estimate, last: int, keyframes: Keyframes) -> Iterator[Estimate]:
@@ -154,7 +160,7 @@ class Sweeper:
 
     def _watch_exits(self, idx: int, last: int, keyframes: Keyframes) -> ExitRule:
         """Return the rule for a sweep from a keyframe to `last`, with the objects that have already left."""
-        rule = ExitRule(self._is_background.numpy(), keyframes.expect(idx, last))
+        rule = ExitRule(self._is_background.numpy(), keyframes.expect(idx, last) | self._has_classes)
         for _, positions in keyframes.exits.get(idx, ()):
             rule.recall(positions)
         return rule

@@ -1,7 +1,7 @@
 """Build the graph of an opened video, and yield its results frame by frame."""
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from numbers import Integral
@@ -11,15 +11,16 @@ from tqdm import tqdm
 
 from lib.discovery.motion import check_motion_channels
 from lib.discovery.objects import StageProgress, find_moving_objects
+from lib.discovery.proposals import Proposal
 from lib.discovery.ratings import MovingObject
-from lib.discovery.tracks import label_regions
+from lib.discovery.tracks import Track, follow_proposal, label_regions
 from lib.files.videos import Video
 from lib.optflow.estimation import choose_preset
 from lib.optflow.settings import FlowSettings, FrameGap, choose_flow_settings
 from lib.postprocessing.merge_tree import MergeTree
 from lib.preprocessing.image import Array, Picture, as_array
 from lib.preprocessing.resampling import fit_extra
-from lib.propagation.masks import Propagation
+from lib.propagation.masks import check_masks, propagate_shots
 from lib.propagation.propagator import Propagator, load_propagator
 from lib.runtime.defaults import MAX_FRAME_GAP
 from lib.runtime.errors import InputError, count_text
@@ -40,15 +41,16 @@ N_SPIXELS, _MIN_SPIXEL_AREA = 200, 100
 _PIXEL_BYTES, _REGION_BYTES = 7, 900
 
 
-def _show_progress(frames: Iterable, n_frames: int) -> Iterable:
-    return tqdm(frames, "building the graph", n_frames, unit="frame", disable=hides_progress())
+def show_progress(stage: str, items: Iterable, n_items: int) -> Iterable:
+    """Wrap a loop in a progress bar."""
+    return tqdm(items, stage, n_items, disable=hides_progress())
 
 
 class LinkedVideo:
     """The regions of all frames, which are oversegmented in threads and linked in order.
 
     The graph stores the context that `propagator` projects, which is the pretrained network by default.
-    `progress` wraps the loop over the frames, and also gets their number. It may raise an error to cancel.
+    `progress` wraps the loop over the frames. It may raise an error to cancel.
     """
 
     _n_motion_features, _extra_weight = 0, 1.0  # Graphs that earlier versions pickled lack these attributes.
@@ -64,7 +66,7 @@ class LinkedVideo:
         propagator: Propagator | None = None,
         single_shot: bool = False,
         with_features: bool = False,
-        progress: Callable[[Iterable, int], Iterable] | None = _show_progress,
+        progress: StageProgress | None = show_progress,
     ) -> None:
         check_segmenter(segmenter, N_SPIXELS)
         self._video, self._files = video, FrameFiles(extras=files.extras)
@@ -79,7 +81,9 @@ class LinkedVideo:
         flow_settings = flow_settings._replace(single_shot=single_shot)
         with open_frames(segmenter, video, files, flow_settings, True, max_threads) as (frames, mapper):
             results = mapper(partial(_oversegment, segmenter, self._propagator, with_features), frames)
-            for result in results if progress is None else progress(results, len(video)):
+            for result in (
+                results if progress is None else progress("building the graph", results, len(video))
+            ):
                 if result is None:
                     self.frames.append(replace(self.frames[-1], origins=None, is_repeat=True))
                     continue
@@ -118,14 +122,18 @@ class LinkedVideo:
         *,
         partial: bool = False,
         corrected: Collection[int] = (),
+        guessed: Mapping[int, np.ndarray] | None = None,
     ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield each frame (H, W, 3) with its mask of `VideoGraph.propagate`; see also `Propagation`."""
-        propagation = Propagation(
-            self._propagator, self.frames, self.shape, masks, ignore_label, corrected, partial
+        """Yield each frame (H, W, 3) with its mask of `VideoGraph.propagate`; see also `propagate_shots`."""
+        inputs = (
+            self._propagator,
+            self.frames,
+            self.read_pictures,
+            check_masks(masks, self.shape, ignore_label),
         )
-        if partial:
-            propagation.complete_masks(self.read_pictures())
-        return propagation.run(self.read_pictures())
+        return propagate_shots(
+            *inputs, ignore_label, partial=partial, corrected=corrected, guessed=guessed or {}
+        )
 
     def find_objects(self, max_objects: int | None, progress: StageProgress) -> list[MovingObject]:
         """Return the objects of `VideoGraph.moving_objects`, the most certain one first."""
@@ -145,6 +153,13 @@ class LinkedVideo:
         of_frames = label_regions(self.frames, [each.track for each in objects])
         for frame, labels, picture in zip(self.frames, of_frames, self.read_pictures(), strict=True):
             yield picture.original_rgb, frame.upsample(labels.take(frame.graph.leaves), picture)
+
+    def follow_change(self, idx: int, changed: np.ndarray, context: np.ndarray) -> Track:
+        """Follow some regions (R,) of a frame through its shot, apart from those of their object."""
+        shot = next(each for each in find_shots(self.frames) if idx in each)
+        frames, seed = self.frames[shot.start : shot.stop], Proposal(idx - shot.start, changed, quality=1)
+        track = follow_proposal(self._propagator, frames, seed, context)
+        return {shot.start + own: mask for own, mask in track.items()}
 
     @cached_property
     def _tree(self) -> MergeTree:

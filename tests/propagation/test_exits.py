@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from lib.propagation.propagator import Propagator
-from scenes import move_disks
+from scenes import ASTRONAUT, move_disks
 from ssn_superpixels import Segmenter, VideoGraph
 
 SEGMENTER = Segmenter.from_checkpoint("fast_flow")
@@ -60,6 +60,21 @@ def test_a_class_may_return_anywhere(with_a_twin):
     assert recall(graph.propagate({0: truth[0] + 1})[-1] - 1, truth[-1]) > 0.9
 
 
+def test_a_class_may_return_anywhere_if_another_class_has_the_label_0(with_a_twin):
+    graph, truth = with_a_twin
+    classes = np.where(truth[0], 1, 2)
+    classes[:10] = 0
+    assert recall(graph.propagate({0: classes})[-1], truth[-1]) > 0.9
+
+
+def test_an_object_leaves_although_the_flow_misses_it():
+    frames, truth = move_disks([[(48, col) for col in (*range(50, -31, -16), 166, 150, 134)]])
+    graph = VideoGraph(SEGMENTER, frames, flow=np.zeros((*truth.shape, 2)), single_shot=True)
+    found = graph.propagate({0: truth[0]})
+    assert recall(found[2], truth[2]) > 0.9
+    assert not found[-1].any()
+
+
 @pytest.mark.parametrize(
     ("path", "radius"),
     [
@@ -73,3 +88,13 @@ def test_a_class_may_return_anywhere(with_a_twin):
 def test_other_objects_are_not_held_back(path, radius):
     graph, truth = film(path, radius)
     assert recall(graph.propagate({0: truth[0]})[-1], truth[-1]) > 0.9
+
+
+@pytest.mark.parametrize("partial", [False, True])
+def test_a_shot_is_propagated_with_its_own_labels_only(partial):
+    """The network gives red the second label that it knows, which would be that of the first shot."""
+    frames, truth = move_disks([[(48, 40), (48, 46), (48, 52)]])
+    other = np.where(truth[..., None], frames, ASTRONAUT[:96, 300:460, :1] // 2 + np.uint8([0, 60, 120]))
+    graph = VideoGraph(SEGMENTER, [*frames, *other[:, ::-1, ::-1]])
+    found = graph.propagate({0: truth[0], 3: 7 * truth[0, ::-1, ::-1]}, partial=partial)
+    assert [np.unique(found[shot]).tolist() for shot in graph.shots] == [[0, 1], [0, 7]]
