@@ -46,7 +46,9 @@ def draw_objects(
     window = 2 * _OUTLINE_WIDTH - 1
     is_outline = maximum_filter(labels, window) != minimum_filter(labels, window)
     opacity = np.where(is_outline, 1, _OPACITY) * (labels != BACKGROUND)
-    palette = label_colors(np.arange(len(marks.names) + 1)).astype(np.uint8)  # as in the overlay of a video
+    palette = label_colors(np.arange(len(marks.all_names) + 1)).astype(
+        np.uint8
+    )  # as in the overlay of a video
     colors = Image.fromarray(palette[labels])
     shown = resize_view(image_rgb, view)
     shown.paste(colors, mask=Image.fromarray(np.uint8(255 * opacity)))
@@ -55,10 +57,10 @@ def draw_objects(
         lined = draw_boundaries(np.asarray(shown), spixels, width=1, opacity=_BOUNDARY_OPACITY)
         shown.paste(Image.fromarray(lined), mask=Image.fromarray(opacity < 1))
     if marks.name in marks.names:  # The names of all objects would hide small neighbors.
-        number = marks.names.index(marks.name)
+        number = marks.all_names.index(marks.name)
         text = unicodedata.normalize("NFC", marks.name)  # Pillow may misplace separate accents.
         if find_font(text, _FONT_SIZE) is None:  # The page lists the names in the same order.
-            text = f"#{number + 1}"
+            text = f"#{marks.names.index(marks.name) + 1}"
         _draw_name(shown, text, labels, number, tuple(palette[number].tolist()))
     return shown
 
@@ -103,7 +105,7 @@ def draw_clicks(shown: Image.Image, clicks: Sequence[Click], view: View) -> None
     """Mark clicks in a visualization: positive ones with a plus, and negative ones with a minus."""
     draw, radius, arm = ImageDraw.Draw(shown), _CLICK_RADIUS, _CLICK_RADIUS / 2
     for click in clicks:
-        if click.stroke:  # Its path would hide the superpixels that it has painted.
+        if not click.is_plain:  # The path of a stroke would hide the superpixels that it has painted.
             continue
         x, y = (round(value) for value in view.to_shown(click.x, click.y))
         draw.ellipse((x - radius, y - radius, x + radius, y + radius), _CLICK_COLORS[click.kind], "white", 2)

@@ -10,7 +10,7 @@
     const MIN_STROKE_LENGTH = 6; // pixels of the screen; a shorter drag is a click with an unsteady hand.
 
     // The events that Gradio has yet to send, by the ID of their widget.
-    const pending = { mark: [], new_object: [], undo: [], clear: [], zoom_out: [] };
+    const pending = { mark: [], new_object: [], delete: [], merge: [], undo: [], clear: [], zoom_out: [] };
     const imageSizes = new WeakMap();
     let nEvents = 0;
     let drag = null; // the event that pressed the pointer, its path, and its trail once it is a stroke

@@ -25,6 +25,7 @@ STYLE = """
 .result img { max-width: 1000px; max-height: clamp(360px, 100vh - 245px, 1000px); }
 .column:has(> .row #frame) .result img { max-height: clamp(300px, 100vh - 320px, 1000px); }
 .result img { margin: auto; }
+#objects { flex-wrap: nowrap; gap: 4px; align-items: stretch; }
 #progress progress { width: 100%; }
 .result img { touch-action: pinch-zoom; user-select: none; }
 .trail { position: fixed; inset: 0; width: 100%; height: 100%; z-index: 1000; pointer-events: none; }
@@ -165,6 +166,12 @@ class Widgets:
         name = Marks().name
         self.current = gr.Dropdown([name], value=name, label="Object", filterable=False, elem_id="choose")
         self.name = gr.Textbox(name, label="Name", info=_NAME_INFO, max_lines=1, elem_id="rename")
+        with gr.Row(elem_id="objects"):
+            self.delete = gr.Button("Delete", size="sm", min_width=60, elem_id="delete")
+            self.merge = gr.Button("Merge into", size="sm", min_width=80, elem_id="merge")
+            self.target = gr.Dropdown(
+                [], label="Object to merge into", container=False, filterable=False, min_width=90
+            )
         self.kind = gr.Dropdown(list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False)
         self.keyframes = gr.Radio([], label="Annotated frames", visible=False, elem_id="keyframes")
         self.progress = gr.HTML(visible=False, elem_id="progress")

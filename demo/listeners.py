@@ -70,7 +70,7 @@ def _connect_inputs(app: Any, page: VideoPage) -> None:
 def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     """Connect the clicks, buttons and fields that edit or propagate the marks of a visitor."""
     widgets, lock = page.widgets, Lock()
-    fields = [widgets.kind, widgets.mode, widgets.current, widgets.name]
+    fields = [widgets.kind, widgets.mode, widgets.current, widgets.name, widgets.target]
     inputs = [widgets.event, widgets.image, widgets.video, widgets.picture, *fields]
     edited = [widgets.work, widgets.frame, *fields, widgets.revision]
 
@@ -92,6 +92,8 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     connect("open_image", widgets.image.change, lambda marks, _: marks)
     connect("open_video", widgets.video.change, lambda marks, _: marks)
     connect("new_object", widgets.new_object.click, lambda marks, _: marks.new_object())
+    connect("delete", widgets.delete.click, lambda marks, _: marks.delete())
+    connect("merge", widgets.merge.click, lambda marks, values: marks.merge(values[widgets.target]))
     connect("undo", widgets.undo.click, lambda marks, _: marks.undo())
     connect("clear", widgets.clear.click, lambda marks, _: marks.clear())
     connect("zoom_out", widgets.zoom_out.click, lambda marks, _: marks._replace(zoom=None))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 import lib
-from demo.clicks import Click, Marks, Screen, Stroke, View, add_click
+from demo.clicks import BACKGROUND, Click, Marks, Screen, Stroke, View, add_click
 from demo.commands import build_command, locate_for_command
 from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
 from demo.layout import DEPTH, FLOW, RGB, Widgets
@@ -61,6 +61,8 @@ class Page:
         if (marks.name, marks.names) != (before.name, before.names):
             names = list(dict.fromkeys([*marks.names, marks.name]))
             changes[widgets.current] = self.gr.update(choices=names, value=marks.name)
+            others = [name for name in marks.names if name != marks.name]
+            changes[widgets.target] = self.gr.update(choices=others, value=others[0] if others else None)
         if marks.clicks != before.clicks:
             kinds = list(FORMATS if marks.names else SUPERPIXELS)
             changes[widgets.kind] = self.gr.update(choices=kinds, value=visitor.download_kind)
@@ -243,6 +245,8 @@ def present(
     regions: Any, objects: "np.ndarray | None", marks: Marks, output: Output, image_name: str, folder: Path
 ) -> tuple[Path, Path]:
     """Write the visualization and the download. Both show the objects if there are any, else superpixels."""
+    import numpy as np
+
     from demo.drawing import as_segmented, draw_objects, resize_view
 
     view = marks.zoom or View(0, 0, *regions.labels.shape)
@@ -251,9 +255,12 @@ def present(
         file = write_superpixels(regions, image_name, output, folder=folder)
         shown = resize_view(output.style.draw(scaled), view)
     else:
-        file = write_objects(regions, objects, marks.names, image_name, output.kind, folder=folder)
+        names = marks.names  # In the file, the remaining objects have consecutive numbers.
+        numbers = np.cumsum([name in names for name in marks.all_names]) - 1
+        numbered = np.append(numbers, BACKGROUND).astype(np.int32)[objects]
+        file = write_objects(regions, numbered, names, image_name, output.kind, folder=folder)
         shown = draw_objects(scaled.image_rgb, objects, marks, view, regions.labels)
-    return save_picture(shown, marks.clicks, view, file.parent), file
+    return save_picture(shown, marks.shown_clicks, view, file.parent), file
 
 
 def save_picture(

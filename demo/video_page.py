@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from demo.annotated_video import AnnotatedVideo, CancelledError, Report
-from demo.clicks import Marks, Screen, View
+from demo.clicks import MODES, Marks, Screen, View
 from demo.commands import build_video_command
 from demo.layout import FLOW
 from demo.page import EXPECTED_ERRORS, Page, Values, read_field, save_picture
@@ -25,7 +25,7 @@ class VideoPage(Page):
         before, file = visitor.marks.clicks, visitor.marks.file
         changes = super().edit(visitor, values, edit)
         is_undone = before and (visitor.marks.clicks, visitor.marks.file) == (before[:-1], file)
-        if values[self.widgets.video] and is_undone:
+        if values[self.widgets.video] and is_undone and before[-1].kind in MODES and not before[-1].found:
             changes[self.widgets.frame] = before[-1].frame
         return changes
 
@@ -170,10 +170,11 @@ class VideoPage(Page):
         settings = self._read_model_settings(values, str(video.frames[frame]), FLOW)
         visitor.shown = settings = settings._replace(is_frame=True, focus=marks.in_frame(frame).focus)
         visitor.typed_paths |= self._typed_paths(values, video.upload, settings.weights)
-        keyframes, result = video.annotated_frames(marks), video.find_result(marks)
+        keyframes, result = video.annotation(marks).keyframes, video.find_result(marks)
         if result is not None and video.is_propagated(marks, settings.weights):
             text = f"{count_text(len(video.frames), 'mask')} of {', '.join(marks.names)}."
-            changes = self._show_download(video.archive(result, marks.names), marks.fingerprint)
+            names = [name if name in marks.names else "" for name in marks.all_names]
+            changes = self._show_download(video.archive(result, names), marks.fingerprint)
             command = build_video_command(video.upload, result, visitor.typed_paths)
             changes |= {widgets.text: text, widgets.command: command}
         elif result is not None and result.weights != settings.weights:
@@ -182,8 +183,8 @@ class VideoPage(Page):
         else:
             text = f"{', '.join(marks.names)}. Press Propagate." if marks.names else "Click an object."
             changes = self._show_message(text, keeps_picture=True)
-        # The keyframes are complete only if an object was erased, and such an object is meant to end.
-        warnings = [each for each in result.warnings if "partial_masks" not in each] if result else []
+        # An object can end abruptly only where the visitor has erased it.
+        warnings = [each for each in result.warnings if "end abruptly" not in each] if result else []
         changes |= self._show_warnings([video.failure] if video.failure else warnings)
         overlay = result.overlay if result else None
         if overlay != video.played:  # The player would otherwise start again with each click.
@@ -202,12 +203,14 @@ class VideoPage(Page):
         from lib.files.images import read_image
 
         view = marks.zoom or View(0, 0, *video.shape)
-        objects = video.labels(marks, frame).astype("int32") - 1
+        objects = video.labels(marks, frame) - 1
         regions = self.segment.find(settings)
         visitor.lacks_superpixels = regions is None
         spixels = None if regions is None else regions.labels
         shown = draw_objects(read_image(video.frames[frame]), objects, marks, view, spixels)
         folder = Path(tempfile.mkdtemp(dir=visitor.folder_in(self.folder)))
-        picture = save_picture(shown, marks.in_frame(frame).clicks, view, folder, frame)
+        picture = save_picture(
+            shown, [each for each in marks.shown_clicks if each.frame == frame], view, folder, frame
+        )
         visitor.add_screen(picture, Screen(view, settings, settings.n_spixels, frame))
         return picture

@@ -27,6 +27,7 @@ FIRST_NAMES = (
     "Superpixels",
     "estimate_flow",
     "Tracker",
+    "VideoAnnotation",
     "VideoGraph",
     "pool",
     "unpool",

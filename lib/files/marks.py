@@ -18,7 +18,9 @@ SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
 # This PNG text holds a checksum, by which the propagated masks that nobody has corrected are recognized.
 # Unlike the other marks, it does not keep a mask from being used as ground truth.
 PROPAGATED = "Propagated"
-PARTIAL = "Partial"  # This text marks a keyframe of the demo that lacks objects of its frame.
+PARTIAL = "Partial"  # This text marks a saved keyframe that lacks objects of its frame.
+KEYFRAME = "Keyframe"  # This one marks any saved keyframe. Another text holds its guessed pixels.
+_GUESSED = "Guessed"
 
 _REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
@@ -54,10 +56,29 @@ def read_mark(file: Path) -> str:
 
 
 def mark_mask(mask: Image.Image, kind: str) -> PngInfo:
-    """Return the mark `PROPAGATED` or `PARTIAL` for a mask that Pillow saves as PNG."""
+    """Return a mark such as `PROPAGATED` for a mask that Pillow saves as PNG."""
     info = PngInfo()
     info.add_text(kind, _checksum(mask))
     return info
+
+
+def mark_keyframe(mask: Image.Image, is_guessed: np.ndarray, *, is_partial: bool) -> PngInfo:
+    """Return the marks of a keyframe, with the pixels (H, W) whose labels come from a propagation."""
+    info = mark_mask(mask, KEYFRAME)
+    info.add_text(_GUESSED, np.packbits(is_guessed).tobytes().hex(), zip=True)
+    if is_partial:
+        info.add_text(PARTIAL, _checksum(mask))
+    return info
+
+
+def read_guessed(file: Path) -> np.ndarray | None:
+    """Return the guessed pixels (H, W) of a saved keyframe, unless somebody has edited it."""
+    if not has_mark(file, KEYFRAME):
+        return None
+    with suppress(KeyError, ValueError), Image.open(file) as image:  # An editor may drop or cut the text.
+        bits = np.unpackbits(np.frombuffer(bytes.fromhex(image.info[_GUESSED]), np.uint8))
+        return bits[: image.height * image.width].reshape(image.height, image.width).astype(bool)
+    return None
 
 
 def is_propagated(file: Path) -> bool:

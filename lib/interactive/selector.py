@@ -1,5 +1,6 @@
 """Apply clicks to a mask in order. The network scores the regions, and the rules change the pixels."""
 
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ from numpy.typing import ArrayLike
 
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import ClickEncoding, ClickNetwork, load_click_network
-from lib.interactive.regions import describe_regions
+from lib.interactive.regions import ClickRegions, describe_regions
 from lib.interactive.rules import apply_click
 from lib.postprocessing.connectivity import OUTSIDE
 from lib.postprocessing.region_graph import RegionGraph
@@ -26,10 +27,17 @@ class ClickedImage:
     def __init__(self, graph: RegionGraph, image_rgb: np.ndarray) -> None:
         self.graph, self.image_rgb = graph, image_rgb
         self._latest: tuple[ClickNetwork, ClickEncoding] | None = None
+        self._distances: dict[tuple[int, int], np.ndarray] = {}  # from each clicked point to the regions
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.graph, self.image_rgb)  # The preparation is large, and can be repeated.
 
+    @property
+    def regions(self) -> ClickRegions:
+        """The description of the regions, which all networks share."""
+        return (self._latest[1] if self._latest else self.encode(_load_pretrained())).cues.regions
+
+    @network_inference()
     def encode(self, network: ClickNetwork) -> ClickEncoding:
         """Return the result of `network.encode`. The cues are also shared between networks."""
         latest = self._latest  # Another thread may replace it.
@@ -37,6 +45,24 @@ class ClickedImage:
             cues = latest[1].cues if latest else ClickCues(describe_regions(self.graph, self.image_rgb))
             latest = self._latest = network, network.encode(cues)
         return latest[1]
+
+    @network_inference()
+    def score_regions(
+        self,
+        clicks: Sequence[Click],
+        mask: np.ndarray,
+        initial: np.ndarray,
+        network: ClickNetwork | None = None,
+    ) -> np.ndarray:
+        """Return the logits (R,) for the last click, given the masks before it and before the first."""
+        network = network or _load_pretrained()
+        encoding = self.encode(network)
+        cues = encoding.cues
+        for point in {click.point for click in clicks} - self._distances.keys():
+            self._distances[point] = cues.measure_click(point)
+        distances = [self._distances[click.point] for click in clicks]
+        inputs = cues.describe_clicks(clicks, distances, mask, cues.regions.coverage(initial))
+        return network(encoding, inputs[None])[-1, 0].numpy()
 
 
 class ObjectSelector:
@@ -69,7 +95,6 @@ class ObjectSelector:
         self._image = ClickedImage(graph, image_rgb)
         self._network = None if weights is None else load_click_network(weights)
         self._clicks: list[Click] = []
-        self._distances: list[np.ndarray] = []  # from each click to the regions
         self._packed_masks = [np.packbits(initial)]  # One bit per pixel and click.
 
     @property
@@ -103,33 +128,24 @@ class ObjectSelector:
         if len(points) != 1:
             raise InputError(f"must be one pair (row, column), got {len(points)} points", parameter="point")
         click = Click(points[0], bool(is_positive))
-        mask, distances = self._answer(click)
+        mask = self._answer(click)
         self._clicks.append(click)
-        self._distances.append(distances)
         self._packed_masks.append(np.packbits(mask))
         return mask
 
     def undo(self) -> np.ndarray:
         """Take back the last click, if there is one, and return the mask from before it, (H, W) bool."""
         if self.clicks:
-            del self._clicks[-1], self._distances[-1], self._packed_masks[-1]
+            del self._clicks[-1], self._packed_masks[-1]
         return self.mask
 
-    @network_inference()
-    def _answer(self, click: Click) -> tuple[np.ndarray, np.ndarray]:
-        """Return the mask after a further click, and the distances from that click to the regions."""
-        network = self._network or _load_pretrained()
-        encoding, image_rgb = self._image.encode(network), self._image.image_rgb
-        cues, regions = encoding.cues, encoding.cues.regions
-        clicks, distances = [*self._clicks, click], cues.measure_click(click.point)
-        before = self.mask
+    def _answer(self, click: Click) -> np.ndarray:
+        """Return the mask after a further click."""
+        image, clicks, before, initial = self._image, [*self._clicks, click], self.mask, self._unpack_mask(0)
         if before[click.point] == click.is_positive:  # The click only informs the later ones.
-            return before, distances
-
-        initial = regions.coverage(self._unpack_mask(0))
-        inputs = cues.describe_clicks(clicks, [*self._distances, distances], before, initial)
-        logits = network(encoding, inputs[None])[-1, 0].numpy()
-        return apply_click(regions, image_rgb, before, initial, clicks, logits), distances
+            return before
+        logits, regions = image.score_regions(clicks, before, initial, self._network), image.regions
+        return apply_click(regions, image.image_rgb, before, regions.coverage(initial), clicks, logits)
 
     def _unpack_mask(self, idx: int) -> np.ndarray:
         leaves = self._image.graph.leaves

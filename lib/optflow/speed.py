@@ -80,7 +80,7 @@ def choose_frame_gaps(video: Video, settings: FlowSettings) -> FlowSettings:
         logger.info(text, video.name, gap, len(gaps), len(gaps) + n_frames - 1)
         gaps += n_frames * [gap]
     gaps += (len(video) - len(gaps)) * [1]
-    return settings._replace(frame_gap=max(gaps), chosen_gaps=gaps)
+    return settings._replace(frame_gap=max(gaps), chosen_gaps=gaps, chooses_gap=False)
 
 
 def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:

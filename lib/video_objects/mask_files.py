@@ -7,13 +7,20 @@ from pathlib import Path
 
 import numpy as np
 from PIL import Image
-from tqdm import tqdm
 
 from lib.datasets.constraints import find_corrections, find_frame_labels
 from lib.datasets.folder import without_placeholders
 from lib.discovery.motion import check_motion_channels
 from lib.files.atomic import atomic_path, check_distinct, name_failed_write, own_folder, prepare_out_dir
-from lib.files.marks import PROPAGATED, is_propagated, mark_mask
+from lib.files.marks import (
+    KEYFRAME,
+    PROPAGATED,
+    has_mark,
+    is_propagated,
+    mark_keyframe,
+    mark_mask,
+    read_guessed,
+)
 from lib.files.videos import NEEDS_AV, Video, open_video
 from lib.optflow.settings import FrameGap
 from lib.outputs.drawing import draw_masks
@@ -31,11 +38,12 @@ from lib.propagation.masks import check_masks
 from lib.propagation.propagator import load_propagator
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, count_text, need
-from lib.runtime.notices import RESULT, hides_progress
+from lib.runtime.notices import RESULT
 from lib.runtime.signals import preparing_run, stop_flag
 from lib.segmenter import Segmenter
 from lib.video.frames import FrameFiles
-from lib.video_objects.linking import LinkedVideo, default_flow
+from lib.video_objects.linking import LinkedVideo, default_flow, show_progress
+from lib.video_objects.state import State
 
 logger = logging.getLogger(__name__)
 
@@ -81,8 +89,10 @@ def propagate_masks(
             partial=partial,
             corrections=None if corrections is None else edited,
         )
+        saved = {idx: read_guessed(own[0].file) for idx, own in labels.items() if idx not in edited}
+        guessed = {idx: each for idx, each in saved.items() if each is not None and each.shape == shape}
         check_masks(keyframes.masks, (len(video), *shape), VOID)
-        files, overlay = _name_outputs(out_dir, path, frames, [*annotations, *edited.values()])
+        files, overlay = name_outputs(out_dir, path, frames, [*annotations, *edited.values()])
     if not any(mask.max() > 0 for mask in keyframes.masks.values()):
         logger.warning("the annotations contain no object, so all masks will be empty")
     elif (
@@ -96,9 +106,9 @@ def propagate_masks(
         graph = LinkedVideo(
             segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
-        results = graph.iter_masks(keyframes.masks, VOID, partial=partial, corrected=edited)
-        with_progress = _show_progress("propagating", results, len(video), "frame")
-        _write_outputs(with_progress, keyframes, video, files, overlay)
+        results = graph.iter_masks(keyframes.masks, VOID, partial=partial, corrected=edited, guessed=guessed)
+        with_progress = show_progress("propagating", results, len(video))
+        write_results(with_progress, keyframes, video, files, overlay)
     counts = f"{count_text(len(video), 'frame')}, {len(keyframes.masks)} of them annotated"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
     return files
@@ -121,25 +131,30 @@ def write_moving_objects(
     with preparing_run():
         video, propagator = open_video(path), load_propagator(propagation_weights)
         frames = video.files or name_frames(path, len(video))
-        files, overlay = _name_outputs(out_dir, path, frames, annotations=[])
+        files, overlay = name_outputs(out_dir, path, frames, annotations=[])
 
     with own_folder(out_dir):
         graph = LinkedVideo(
             segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
         )
-        objects = graph.find_objects(max_objects, _show_progress)
+        objects = graph.find_objects(max_objects, show_progress)
         for label, each in enumerate(objects, 1):
             first, last, key = (frames[idx].stem for idx in (min(each.track), max(each.track), each.key_idx))
             logger.info("object %d: frames %s to %s, found in frame %s", label, first, last, key)
-        stored = AnnotatedFrames({}, "P" if len(objects) < N_PALETTE_COLORS else "I;16", fill=0)
-        results = _show_progress("writing the masks", graph.iter_objects(objects), len(video), "frame")
-        _write_outputs(results, stored, video, files, overlay)
+        stored = choose_format(len(objects))
+        results = show_progress("writing the masks", graph.iter_objects(objects), len(video))
+        write_results(results, stored, video, files, overlay)
     counts = f"{count_text(len(video), 'frame')}, {count_text(len(objects), 'moving object')}"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, files[0].parent, overlay)
     return files
 
 
-def write_mask(image: Image.Image, file: Path) -> None:
+def choose_format(n_labels: int) -> AnnotatedFrames:
+    """Return the format of masks whose labels no annotation file has determined."""
+    return AnnotatedFrames({}, "P" if n_labels < N_PALETTE_COLORS else "I;16", fill=0)
+
+
+def _write_mask(image: Image.Image, file: Path) -> None:
     """Write a propagated mask with its mark, unless somebody has made or edited the existing file."""
     if file.exists() and not is_propagated(file):
         logger.warning(
@@ -150,18 +165,14 @@ def write_mask(image: Image.Image, file: Path) -> None:
         image.save(temporary, "PNG", pnginfo=mark_mask(image, PROPAGATED))
 
 
-def _show_progress(stage: str, items: Iterable, n_items: int, unit: str = "step") -> Iterable:
-    return tqdm(items, stage, n_items, unit=unit, disable=hides_progress())
-
-
-def _write_outputs(
+def write_results(
     results: Iterable[tuple[np.ndarray, np.ndarray]],
     stored: AnnotatedFrames,
     video: Video,
     files: Sequence[Path],
     overlay: Path,
 ) -> None:
-    """Write pairs of a frame and its mask, the masks in the format of `stored`."""
+    """Write pairs of a frame and its mask as masks in the format of `stored`, an overlay and a table."""
     prepare_out_dir(files[0].parent)
     table = overlay.with_name(_TABLE)
     with name_failed_write(overlay.parent):  # An interrupted run must not leave the results of two runs.
@@ -172,7 +183,7 @@ def _write_outputs(
         open_table(table, ["frame", "time", *OBJECT_COLUMNS]) as writer,
     ):
         for idx, (file, (image_rgb, mask)) in enumerate(zip(files, results, strict=True)):
-            write_mask(stored.to_image(mask), file)
+            _write_mask(stored.to_image(mask), file)
             when = {"frame": idx, "time": round(float(video.times[idx]), 6)}
             writer.writerows(when | row for row in measure_objects(mask))
             with name_failed_write(overlay):
@@ -180,7 +191,32 @@ def _write_outputs(
             stop_flag.raise_if_set()
 
 
-def _name_outputs(
+def write_keyframes(state: State, stored: AnnotatedFrames, files: Sequence[Path]) -> None:
+    """Write the keyframes of a propagation to their `files`, and delete those of an earlier one.
+
+    Raises `InputError` if a file that somebody has made or edited would be overwritten.
+    """
+    keyframes = state.keyframes
+    if state.found:  # Nothing reproduces these masks, so the frames are saved as they are.
+        keyframes = {idx: (state.shown[idx], frame.is_guessed) for idx, frame in state.edits.items()}
+    for file in (files[idx] for idx in keyframes):
+        if file.exists() and not has_mark(file, KEYFRAME):
+            raise InputError(
+                f"{file} may be an annotation, and would be overwritten; choose another `out_dir`"
+            )
+    prepare_out_dir(files[0].parent)
+    for idx, file in enumerate(files):
+        if idx in keyframes:
+            mask, is_guessed = keyframes[idx]
+            image = stored.to_image(mask.unpack())
+            marks = mark_keyframe(image, is_guessed.unpack() > 0, is_partial=mask != state.shown[idx])
+            with atomic_path(file) as temporary:
+                image.save(temporary, "PNG", pnginfo=marks)
+        elif has_mark(file, KEYFRAME):
+            file.unlink()
+
+
+def name_outputs(
     out_dir: Path, path: Path, frames: Sequence[Path], annotations: Sequence[Path]
 ) -> tuple[list[Path], Path]:
     """Return the mask files and the overlay of a video.

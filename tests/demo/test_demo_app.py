@@ -644,9 +644,18 @@ def test_one_button_adds_the_moving_objects_to_the_annotations(page, tmp_path):
     browser.wait_for("4 masks of object 1, object 2.")
     corrected = browser.download_masks(tmp_path)
     assert iou(corrected[0] == 2, truth[0] >= 2) > 0.85
-    np.testing.assert_array_equal(corrected[0] == 1, found[0] == 1)
-    run_command(browser.command.input_value(), tmp_path)
-    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), corrected)
+    assert min(iou(corrected[idx] == 2, truth[idx] >= 2) for idx in range(4)) > 0.85
+    np.testing.assert_array_equal(corrected == 1, found == 1)
+    browser.wait_for_command("^# No command")
+
+    for button, table in (("Merge into", [0, 1, 1]), ("Delete", [0, 1, 0])):
+        browser.press(button)
+        browser.press("Propagate")
+        browser.wait_for("4 masks of object 1.")
+        np.testing.assert_array_equal(browser.download_masks(tmp_path / button), np.take(table, corrected))
+        assert (tmp_path / button / "class_names.txt").read_text().split() == ["_background_", "object"]
+        browser.press("Undo")
+        browser.wait_for("4 masks of object 1, object 2.")
 
 
 def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):

@@ -16,17 +16,17 @@ from hypothesis import given, settings, strategies as st
 from PIL import Image
 from skimage.data import astronaut
 
-from demo import segmenting
+from demo import objects as objects_module, segmenting
 from demo.clicks import CUT_OUT, NOT_THIS, ZOOM, Click, Marks, Stroke, View, add_click
 from demo.connection import follow_pages
 from demo.downloads import MASK, OVERLAY
 from demo.drawing import draw_objects
 from demo.notices import HOLES_LABEL, reword_for_page
-from demo.objects import ObjectMap, cut_out
+from demo.objects import cut_out, replay
 from demo.segmenting import RecentObjects, RecentSuperpixels
 from demo.settings import SecondFile, Settings
 from demo.visitor import MAX_SILENCE, MAX_SILENT_PAGES, Visitor, Visitors
-from lib import cli, interactive as selecting
+from lib import cli
 from ssn_superpixels import Segmenter, shipped_weights
 
 PORTRAIT = View(0, 0, 256, 256)
@@ -116,6 +116,19 @@ def test_the_next_object_keeps_the_category():
     assert marks.clear().name == marks.of(None).of("b.png").name == "T cell 1"
 
 
+def test_objects_can_be_deleted_and_merged(segment_portrait):
+    strokes = [paint_row(y, 20, 60, CUT_OUT, name) for y, name in ((20, "a"), (130, "b"), (240, "c"))]
+    marks = Marks("a.png", tuple(strokes), name="a")
+    before = cut_out(marks, (256, 256), segment_portrait)
+    for changed, table in ((marks.delete(), [-1, 1, 2, -1]), (marks.merge("b"), [1, 1, 2, -1])):
+        assert changed.names == ["b", "c"]
+        assert changed.name in changed.names
+        assert changed.undo() == marks
+        np.testing.assert_array_equal(cut_out(changed, (256, 256), segment_portrait), np.take(table, before))
+    assert marks.merge("a") == marks.merge(None) == marks
+    assert marks.new_object().delete() == marks.new_object()
+
+
 def test_clear_can_be_undone():
     marks = edited(click_at(1, 1), Marks.new_object, click_at(2, 2))
     assert marks.clear().clicks == ()
@@ -161,6 +174,21 @@ def test_a_positive_click_after_negative_ones_removes_nothing(segment_portrait):
     assert not (before & ~after).any()
 
 
+class Objects:
+    """The objects "a" and "b" of the portrait, which have the numbers 0 and 1."""
+
+    def __init__(self, segment):
+        self.segment, self.clicks = segment, []
+        self.edited = replay([], (256, 256), segment)
+
+    def add(self, click):
+        self.clicks.append(click._replace(name=str("ab".index(click.name) + 1)))
+        self.edited = replay(self.clicks, (256, 256), self.segment, (len(self.clicks) - 1, self.edited))
+
+    def labels(self):
+        return self.edited.labels - 1
+
+
 CLICKS = st.builds(
     Click,
     st.integers(64, 191),
@@ -176,11 +204,11 @@ CLICKS = st.builds(
 @settings(max_examples=20, derandomize=True, deadline=None)
 @given(st.lists(CLICKS, min_size=4, max_size=10))
 def test_a_click_changes_its_own_object_in_its_own_direction(segment_portrait, clicks):
-    objects = ObjectMap((256, 256), segment_portrait)
+    objects = Objects(segment_portrait)
     for click in clicks:
-        before = objects.labels("ab")
+        before = objects.labels()
         objects.add(click)
-        after, number = objects.labels("ab"), "ab".index(click.name)
+        after, number = objects.labels(), "ab".index(click.name)
         assert ((after if click.kind == CUT_OUT else before)[before != after] == number).all()
         assert (after[click.y, click.x] == number) == (click.kind == CUT_OUT)
 
@@ -192,11 +220,11 @@ def paint_row(y, left, right, kind, name, view=PORTRAIT, level=200):
 @settings(max_examples=15, derandomize=True, deadline=None)
 @given(st.lists(st.tuples(CLICKS, st.sampled_from([None, 30, 200])), min_size=4, max_size=8))
 def test_a_stroke_changes_exactly_the_superpixels_that_it_touches(segment_portrait, edits):
-    objects = ObjectMap((256, 256), segment_portrait)
+    objects = Objects(segment_portrait)
     for click, level in edits:
-        (x, y, kind, name, view, *_), before = click, objects.labels("ab")
+        (x, y, kind, name, view, *_), before = click, objects.labels()
         objects.add(paint_row(y, x, -20, kind, name, view, level) if level else click)
-        after, number = objects.labels("ab"), "ab".index(name)
+        after, number = objects.labels(), "ab".index(name)
         assert ((after if kind == CUT_OUT else before)[before != after] == number).all()
         if level:
             labels = segment_portrait(SETTINGS, PORTRAIT).at(level).labels
@@ -206,18 +234,18 @@ def test_a_stroke_changes_exactly_the_superpixels_that_it_touches(segment_portra
 
 
 def test_later_clicks_start_from_the_result_of_a_stroke(segment_portrait):
-    objects = ObjectMap((256, 256), segment_portrait)
+    objects = Objects(segment_portrait)
     objects.add(Click(110, 60, CUT_OUT, "a", PORTRAIT, SETTINGS))
     objects.add(paint_row(60, 105, 115, NOT_THIS, "a"))
     objects.add(paint_row(240, 20, 60, CUT_OUT, "a"))
     for kind in (CUT_OUT, NOT_THIS):
         objects.add(Click(225, 110, kind, "a", PORTRAIT, SETTINGS))
-        mask = objects.labels("a") == 0
+        mask = objects.labels() == 0
         assert mask[110, 225] == (kind == CUT_OUT)
         assert mask[240, 20:61].all()
         assert not mask[60, 105:116].any()
     objects.add(Click(40, 240, NOT_THIS, "a", PORTRAIT, SETTINGS))
-    assert objects.labels("a")[240, 40] == -1
+    assert objects.labels()[240, 40] == -1
 
 
 def test_a_stroke_has_the_current_settings_and_can_be_undone():
@@ -383,13 +411,13 @@ def test_new_settings_apply_to_later_objects(change, portrait_settings, tmp_path
     assert not np.array_equal(changed == 1, unchanged == 1)
 
 
-def test_a_new_click_reuses_the_selector(portrait_settings, tmp_path, monkeypatch):
-    monkeypatch.setattr(selecting, "create_selector", Mock(wraps=selecting.create_selector))
+def test_a_new_click_does_not_repeat_the_earlier_ones(portrait_settings, tmp_path, monkeypatch):
+    monkeypatch.setattr(objects_module, "apply_last_click", Mock(wraps=objects_module.apply_last_click))
     find_objects = RecentObjects(RecentSuperpixels("cpu", tmp_path))
     clicks = tuple(
         Click(x, y, CUT_OUT, "a", PORTRAIT, portrait_settings) for x, y in ((110, 60), (80, 170), (200, 200))
     )
     maps = [find_objects(Marks("a.png", clicks[:n]), (256, 256)) for n in (1, 2, 3)]
-    assert selecting.create_selector.call_count == 1
+    assert objects_module.apply_last_click.call_count == 3
     assert not np.array_equal(maps[1], maps[2])
     np.testing.assert_array_equal(find_objects(Marks("a.png", clicks[:2]), (256, 256)), maps[1])

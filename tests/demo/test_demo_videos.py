@@ -18,15 +18,16 @@ import propagate_masks
 from demo import videos
 from demo.annotated_video import AnnotatedVideo, CancelledError
 from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, View, add_click
-from demo.commands import build_video_command
+from demo.commands import NO_COMMAND_FOR_FOUND, build_video_command
 from demo.drawing import draw_objects
-from demo.objects import ObjectMap
-from demo.segmenting import RecentObjects, RecentSuperpixels, segment
+from demo.objects import replay
+from demo.segmenting import RecentSuperpixels, segment
 from demo.settings import Settings
 from demo.visitor import Visitor, Visitors
 from helpers import write_video
+from lib.interactive.objects import EditedLabels
 from lib.runtime.errors import InputError
-from lib.video_objects import linking
+from lib.video_objects import source
 from scenes import make_two_disks
 
 av = pytest.importorskip("av")
@@ -57,6 +58,11 @@ def propagate(video, marks, report=lambda *_: None, device="cpu"):
     return np.stack([video.labels(marks, frame) for frame in range(len(FRAMES))])
 
 
+def correct(initial, *clicks):
+    start = 0, EditedLabels(initial, initial)
+    return replay(clicks, initial.shape, lambda *inputs: segment(*inputs, device="cpu"), start).labels
+
+
 @pytest.fixture(scope="module")
 def propagated(tmp_path_factory):
     """A video, the clicks on one disk in frame 0 and on the other in frame 4, and their masks."""
@@ -68,22 +74,21 @@ def propagated(tmp_path_factory):
 def test_an_object_can_start_in_any_frame(propagated):
     video, marks, masks = propagated
     assert min(iou(masks[idx] == label, TRUTH[idx] == label) for idx in range(5) for label in (1, 2)) > 0.85
-    assert {frame: each.shown for frame, each in video.keyframes(marks).items()} == {0: {1}, 4: {2}}
+    assert video.annotation(marks).keyframes == [0, 4]
     assert video.is_propagated(marks.rename("cat").new_object(), "fast_flow")
     assert not video.is_propagated(marks, "small_composite")
 
 
-def test_a_correction_annotates_only_its_object_and_reuses_the_graph(propagated, monkeypatch):
+def test_a_correction_stays_and_reuses_the_graph(propagated, monkeypatch):
     video, marks, masks = propagated
-    monkeypatch.setattr(linking, "LinkedVideo", None)
+    monkeypatch.setattr(source, "LinkedVideo", None)
     corrected = click(video, marks._replace(name="object 1"), 2, 3)
     labels = video.labels(corrected, 2)
     assert iou(labels != masks[2], TRUTH[2] == 3) > 0.85
-    np.testing.assert_array_equal(video.keyframes(corrected)[2].mask, labels == 1)
     assert not video.is_propagated(corrected, "fast_flow")
-    np.testing.assert_array_equal(propagate(video, corrected)[2] == 1, labels == 1)
+    np.testing.assert_array_equal(propagate(video, corrected)[2], labels)
     np.testing.assert_array_equal(video.labels(corrected.undo(), 2), masks[2])
-    assert video.keyframes(corrected.clear()) == {}
+    assert video.annotation(corrected.clear()).keyframes == []
 
 
 def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
@@ -95,32 +100,37 @@ def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
     assert iou(masks == 1, TRUTH == 3) > 0.85
     for disk in (TRUTH == 1, TRUTH == 2):
         assert max(iou(masks == 2, disk), iou(masks == 3, disk)) > 0.85
-    assert video.labels(marks.undo().undo(), 2).max() == 1
+    assert build_video_command("clip", video.find_result(marks), {}) == NO_COMMAND_FOR_FOUND
+    assert video.labels(marks.undo(), 2).max() == 1
+    for changed, table in ((marks.delete(), [0, 1, 2, 0]), (marks.merge("object 1"), [0, 1, 2, 2])):
+        assert not video.is_propagated(changed, "fast_flow")
+        np.testing.assert_array_equal(propagate(video, changed), np.take(table, masks))
+        assert video.is_propagated(changed.undo(), "fast_flow")
 
 
 def test_the_search_rejects_a_model_without_motion_before_it_builds_a_graph(tmp_path, monkeypatch):
-    monkeypatch.setattr(linking, "LinkedVideo", None)
+    monkeypatch.setattr(source, "LinkedVideo", None)
     with pytest.raises(InputError, match="channels of motion"):
         open_clip(tmp_path).find_objects(Marks(), SETTINGS._replace(weights="fast"), "cpu", lambda *_: None)
 
 
 def test_a_keyframe_keeps_its_earlier_objects(propagated):
     video, marks, masks = propagated
-    keyframe = video.keyframes(click(video, marks.new_object(), 0, 3))[0]
-    assert keyframe.shown == {1, 3}
-    np.testing.assert_array_equal(keyframe.mask == 1, masks[0] == 1)
+    labels = propagate(video, click(video, marks.new_object(), 0, 3))[0]
+    np.testing.assert_array_equal(labels * (labels != 3), masks[0])
+    assert iou(labels == 3, TRUTH[0] == 3) > 0.85
 
 
 def test_a_negative_click_without_a_mask_is_no_annotation(propagated):
     video, marks, _ = propagated
     first = marks.undo()._replace(name="object 1")
-    assert list(video.keyframes(click(video, first, 3, 3, is_negative=True))) == [0]
+    assert video.annotation(click(video, first, 3, 3, is_negative=True)).keyframes == [0]
 
 
 def test_a_click_without_an_effect_creates_no_keyframe(propagated):
     video, marks, _ = propagated
     marks = click(video, marks, 2, 1, is_negative=True)  # The current object is the other disk.
-    assert video.annotated_frames(marks) == list(video.keyframes(marks)) == [0, 4]
+    assert video.annotation(marks).keyframes == [0, 4]
     assert video.is_propagated(marks, "fast_flow")
 
 
@@ -163,11 +173,11 @@ def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypa
     marks = click(video, click(video, first, 2, 3), 2, 2)
     propagate(video, first, lambda *_: seen.append(video.labels(marks, 2)))
     visitors.expire(visitor.last_seen + 25 * 3600)
-    monkeypatch.setattr(RecentObjects, "replay", None)
-    monkeypatch.setattr(linking, "LinkedVideo", Mock(wraps=linking.LinkedVideo))
+    monkeypatch.setattr("demo.annotation.apply_last_click", None)
+    monkeypatch.setattr(source, "LinkedVideo", Mock(wraps=source.LinkedVideo))
     assert iou(video.labels(marks.undo(), 2) == 1, TRUTH[2] == 3) > 0.85
     np.testing.assert_array_equal(propagate(video, marks)[2], seen[0])
-    assert linking.LinkedVideo.called
+    assert source.LinkedVideo.called
 
 
 @pytest.mark.slow
@@ -187,10 +197,9 @@ def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path
 
 def test_a_negative_click_removes_only_the_wrong_part_of_a_mask(propagated):
     video, *_ = propagated
-    objects = ObjectMap(WHOLE[2:], lambda settings, _: segment(settings, device="cpu"), 1 * (TRUTH[2] > 0))
     y, x = np.argwhere(TRUTH[2] == 2).mean(axis=0).astype(int).tolist()
-    objects.add(Click(x, y, NOT_THIS, "1", WHOLE, SETTINGS._replace(image=str(video.frames[2]))))
-    mask = objects.labels(["1"]) == 0
+    negative = Click(x, y, NOT_THIS, "1", WHOLE, SETTINGS._replace(image=str(video.frames[2])))
+    mask = correct(np.uint8(TRUTH[2] > 0), negative) == 1
     assert mask[TRUTH[2] == 1].all()
     assert mask[TRUTH[2] == 2].mean() < 0.1
 
@@ -205,13 +214,12 @@ def test_clicks_and_propagation_run_on_a_gpu(propagated, gpu, tmp_path):
 def test_a_zoomed_correction_changes_only_its_view(propagated):
     video, _, _ = propagated
     settings, initial = SETTINGS._replace(image=str(video.frames[0])), np.uint8(TRUTH[0] > 0)
-    objects = ObjectMap(WHOLE[2:], lambda *inputs: segment(*inputs, device="cpu"), initial)
-    objects.add(Click(130, 20, NOT_THIS, "1", View(0, 96, 48, 64), settings))
-    np.testing.assert_array_equal(objects.labels("1") == 0, np.isin(TRUTH[0], [1, 2]))
-    objects.add(Click(30, 30, NOT_THIS, "1", WHOLE, settings))
-    objects.add(Click(130, 68, CUT_OUT, "2", WHOLE, settings))
-    assert iou(objects.labels("12") == 1, TRUTH[0] == 2) > 0.9
-    assert not (objects.labels("12")[:48] >= 0).any()
+    zoomed = Click(130, 20, NOT_THIS, "1", View(0, 96, 48, 64), settings)
+    np.testing.assert_array_equal(correct(initial, zoomed) == 1, np.isin(TRUTH[0], [1, 2]))
+    later = Click(30, 30, NOT_THIS, "1", WHOLE, settings), Click(130, 68, CUT_OUT, "2", WHOLE, settings)
+    labels = correct(initial, zoomed, *later)
+    assert iou(labels == 2, TRUTH[0] == 2) > 0.9
+    assert not labels[:48].any()
 
 
 @pytest.mark.slow
@@ -221,11 +229,12 @@ def test_a_click_uses_the_flow_of_its_frame(frame, tmp_path):
     video = AnnotatedVideo("demo/horse.mp4", tmp_path, 1, RecentSuperpixels("cpu", tmp_path))
     settings = SETTINGS._replace(image=str(video.frames[frame]), n_spixels=200)
     marks = add_click(Marks(), 340, 200, View(0, 0, *video.shape), settings, frame=frame)
-    assert 0.12 < video.labels(marks, frame).mean() < 0.2
+    area = np.mean(np.asarray(Image.open("demo/horse_masks/00000.png")) > 0)
+    assert video.labels(marks, frame).mean() == pytest.approx(area, rel=0.1)
 
 
 def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
-    graphs, build = [], linking.LinkedVideo
+    graphs, build = [], source.LinkedVideo
 
     def build_and_watch(*inputs, **options):
         graph = build(*inputs, **options)
@@ -236,7 +245,7 @@ def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
         if (stage, n_finished, n_frames) == ("Propagating", 2, 5):
             visitor.close_video()
 
-    monkeypatch.setattr(linking, "LinkedVideo", build_and_watch)
+    monkeypatch.setattr(source, "LinkedVideo", build_and_watch)
     visitor = Visitor()
     visitor.video = open_clip(tmp_path)
     with pytest.raises(CancelledError):
