@@ -9,12 +9,26 @@ import sys
 from contextlib import suppress
 
 _OMP_PAUSE_SOFT = 1  # This releases the threads of OpenMP, and keeps its settings.
+_PF_FORKNOEXEC = 0x40  # Linux sets this flag for a process that was forked, and still runs the same program.
+
+
+def _is_forked() -> bool:
+    """Return True if this process is a fork of another one. Only Linux tells."""
+    with suppress(OSError), open("/proc/self/stat", "rb") as file:
+        flags = file.read().rpartition(b")")[2].split()[6]
+        return bool(int(flags) & _PF_FORKNOEXEC)
+    return False
+
+
+# After a fork without these hooks, OpenMP may count threads that no longer exist. Releasing them would hang.
+_MAY_LACK_THREADS = "torch._C" in sys.modules and _is_forked()
 
 
 def _release_threads() -> None:
     """End the idle threads of the parent, so that a child may start its own. They restart when needed."""
     core = sys.modules.get("torch._C")
-    if core is not None and core.get_num_threads() > 1:
+    # Threads of earlier work remain after the number was set to 1.
+    if core is not None and (core.get_num_threads() > 1 or not _MAY_LACK_THREADS):
         with suppress(AttributeError):  # The function needs OpenMP 5.
             ctypes.CDLL(core.__file__).omp_pause_resource_all(_OMP_PAUSE_SOFT)
 

@@ -120,3 +120,80 @@ print(*work_in_child(), *work())
 def test_a_worker_keeps_the_threads_that_it_asks_for():
     """The parent loads PyTorch between the two forks, so only the second child starts with one thread."""
     assert run_in_new_interpreter(["-c", OWN_THREADS], REPO_ROOT) == ["True", "1 3 3 3"]
+
+
+TABLE = """
+import os, signal, sys, threading
+import torch
+
+def take(steps):
+    for step in steps.split():
+        torch.set_num_threads(int(step)) if step.isdigit() else globals()[step]()
+
+def load():
+    import ssn_superpixels
+
+def compute():
+    assert torch.ones(10**6).sum() == 10**6
+
+def compute_in_thread():
+    thread = threading.Thread(target=compute)
+    thread.start()
+    thread.join()
+
+def fork(steps="compute"):
+    if (pid := os.fork()) == 0:
+        signal.alarm(4)  # This ends a child that hangs.
+        take(steps)
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0, f"after '{parent}', a worker hangs or fails in '{steps}'"
+
+def fork_with_threads():
+    fork("2 compute")
+
+for parent in sys.argv[1].split(","):
+    for worker in sys.argv[2].split(","):
+        take(parent)  # A fork releases the threads, so the parent repeats its work for each worker.
+        fork(worker)
+compute()
+"""
+# Each entry lists steps. A number sets the threads, and a word calls that function of the program.
+PARENTS = [
+    "load",
+    "1 compute",
+    "2",
+    "2 compute",
+    "2 compute 1",
+    "2 compute 1 compute",
+    "3 compute 2",
+    "2 compute_in_thread",
+    "2 compute compute_in_thread 1",
+    "2 compute fork compute 1",
+]
+WORKERS = [
+    "compute",
+    "1 compute",
+    "2 compute",
+    "3 compute",
+    "compute 2 compute",
+    "2 compute_in_thread",
+    "fork_with_threads",
+    "2 compute fork_with_threads",
+    "2 compute 1 fork_with_threads",
+]
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
+@pytest.mark.parametrize(
+    ("parents", "workers"),
+    [
+        (PARENTS, WORKERS),
+        (["2 compute 1 load"], WORKERS[::-1]),
+        # Without the package, the parent keeps its threads. The worker must then start with one thread.
+        (PARENTS[1:-1], ["1 load compute", "1 load compute fork compute", "load 1 fork"]),
+    ],
+    ids=["imported first", "imported after the work", "imported by the worker"],
+)
+def test_no_worker_hangs_whatever_its_parent_did(parents, workers):
+    run_in_new_interpreter(["-c", TABLE, ",".join(parents), ",".join(workers)], REPO_ROOT)
