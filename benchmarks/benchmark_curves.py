@@ -3,7 +3,8 @@
 The methods are the pretrained models fast and base, and the tuned SLIC and SEEDS. Each method is called once
 for each image and requested number, and its scores are plotted against its mean measured number.
 
-SEEDS needs all modules of OpenCV: pip install opencv-contrib-python-headless
+SEEDS needs all modules of OpenCV, and only one OpenCV package may be installed:
+pip uninstall opencv-python-headless && pip install opencv-contrib-python-headless
 """
 
 from collections.abc import Sequence

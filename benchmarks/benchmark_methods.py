@@ -10,6 +10,7 @@ does, its ASA is interpolated between a smaller and a larger number.
 
 Methods that are not installed are skipped. SEEDS and fast-slic need these commands:
 
+    pip uninstall opencv-python-headless
     pip install opencv-contrib-python-headless cython wheel
     pip install --no-build-isolation fast-slic
 """
