@@ -108,7 +108,7 @@ def add_evaluation_args(parser: argparse.ArgumentParser, data: argparse._Actions
 
 def check_evaluation_args(args: argparse.Namespace) -> None:
     """Raise `InputError` if options lack one that they need, or contradict another."""
-    if args.out_dir is None:
+    if args.out_dir is None and args.data_root is not None:  # The masks of benchmarks need no check.
         logger.info("to preview the ground truth, give --out_dir and open %s there", LABEL_SHEET)
     for name in ("resume", "overwrite"):
         if getattr(args, name) and args.out_dir is None:

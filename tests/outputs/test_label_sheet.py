@@ -71,6 +71,15 @@ def test_evaluation_names_the_preview(photos, caplog):
         assert shown.width > 4 * WIDTH
 
 
+def test_a_preview_is_suggested_only_for_own_data(photos, bsds_root, caplog):
+    caplog.set_level("INFO")
+    argv = ["--base_model_weights=none", "--nspix=6", "--nworkers=0", "--limit=1"]
+    eval_base_model.main([f"--bsds_root={bsds_root}", *argv])
+    assert LABEL_SHEET not in caplog.text
+    eval_base_model.main(["--data_root=photos", *argv])
+    assert LABEL_SHEET in caplog.text
+
+
 @pytest.mark.slow
 def test_training_names_the_preview(photos, caplog, base_weights):
     caplog.set_level("INFO")
