@@ -25,12 +25,10 @@ _DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
 # object around it, if there is one. It must cover this fraction of the image, and at least half of its
 # outline must have this strength in the boundary map.
 _MIN_OBJECT_AREA, _MIN_OUTLINE_STRENGTH = 0.002, 0.01
-# Sky and water run out of the image as a close-up does, but they are plain: fewer of the boundaries between
-# their regions have that strength. This fraction separates the two on training frames of DAVIS.
-_MIN_STRUCTURE = 0.6
-# An enclosed object may be plain. The required structure rises from 0 until this fraction of the outline lies
-# on the image border.
-_OPEN_OUTLINE = 0.4
+# An object covers at most this fraction of the image border, and any other area counts as background. Texture
+# does not separate the two. On training images of DAVIS and BSDS500, a higher limit admits more backgrounds
+# than close-ups. Missing a close-up is also the smaller harm, because a second click selects it.
+_MAX_BORDER_FRACTION = 0.1
 _FRAGMENT_PIXELS = 64  # A smaller component is a fragment.
 
 
@@ -80,18 +78,14 @@ def change_regions(regions: ClickRegions, mask: np.ndarray, click: Click, logits
 
 
 def _is_object(regions: ClickRegions, mask: np.ndarray) -> bool:
-    """Return False if a mask of whole regions is tiny, the background, or a part of a plain area."""
-    n_selected_sides = (regions.coverage(mask) > 0)[regions.edges].sum(axis=0)
-    is_outline, is_inner = n_selected_sides == 1, n_selected_sides == 2
-    visible_lengths = regions.lengths * (regions.strengths >= _MIN_OUTLINE_STRENGTH)
-    outline = regions.lengths[is_outline].sum()
+    """Return False if a mask of whole regions is tiny, runs out of the image, or lacks a visible outline."""
+    is_inside = regions.leaves != OUTSIDE
     is_tiny = mask.sum() < _MIN_OBJECT_AREA * regions.sizes.sum()
-    if is_tiny or visible_lengths[is_outline].sum() <= outline / 2:
+    if is_tiny or mask[is_inside & ~binary_erosion(is_inside)].mean() > _MAX_BORDER_FRACTION:
         return False
-
-    on_border = np.sum(mask & ~binary_erosion(regions.leaves != OUTSIDE)) / regions.side
-    min_structure = np.interp(on_border / (on_border + outline), [0, _OPEN_OUTLINE], [0, _MIN_STRUCTURE])
-    return bool(visible_lengths[is_inner].sum() >= min_structure * regions.lengths[is_inner].sum())
+    is_outline = np.not_equal(*(regions.coverage(mask) > 0)[regions.edges])
+    is_visible = is_outline & (regions.strengths >= _MIN_OUTLINE_STRENGTH)
+    return bool(regions.lengths[is_visible].sum() > regions.lengths[is_outline].sum() / 2)
 
 
 def _set_details(

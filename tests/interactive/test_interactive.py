@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 from PIL import Image
 from scipy.ndimage import binary_dilation
-from skimage.data import astronaut, chelsea, grass, horse
+from skimage.data import astronaut, brick, chelsea, grass, horse
 
 from benchmarks.benchmark_clicks import click_and_score
 from lib.interactive import ObjectSelector
@@ -118,12 +118,27 @@ def test_a_first_click_on_a_distant_object_does_not_select_its_background(top):
 
 
 @pytest.mark.slow
-def test_a_first_click_on_a_highlight_selects_a_close_up():
+@pytest.mark.parametrize("n_sky_rows", [60, 200])
+def test_a_first_click_on_a_tiny_object_does_not_select_a_textured_wall(n_sky_rows):
+    image_rgb = brick()[:360, :, None] * [1, 0.6, 0.5]
+    image_rgb[:n_sky_rows] = 120, 170, 235
+    points = [(230 + 20 * idx, 60 + 95 * idx) for idx in range(5)]
+    for row, col in points:
+        image_rgb[row - 1 : row + 2, col - 1 : col + 2] = 30, 30, 230
+    regions = load("fast")(image_rgb.astype(np.uint8), 200)
+    assert max(regions.select([point]).mean() for point in points) < 0.05
+
+
+@pytest.mark.slow
+def test_a_second_click_extends_a_highlight_to_a_close_up():
     image_rgb, points = chelsea().copy(), [(110, 170), (240, 260), (200, 100)]
     for row, col in points:
         image_rgb[row - 1 : row + 2, col - 1 : col + 2] = 255
     regions = load("fast")(image_rgb, 200)
-    assert min(regions.select([point]).mean() for point in points) > 0.5
+    for point in points:
+        selector = regions.selector()
+        assert selector.add(point).sum() == 9
+        assert selector.add((150, 225)).mean() > 0.5
 
 
 @pytest.mark.parametrize(
