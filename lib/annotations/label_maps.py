@@ -15,7 +15,7 @@ from skimage.measure import label, regionprops
 from skimage.segmentation import clear_border
 
 from lib.annotations.stored_labels import Key, StoredLabels
-from lib.files.images import check_header, lay_over, read_stored
+from lib.files.images import check_header, lay_over, read_stored, read_upright
 from lib.files.reading import StoredImage, named_errors, opacity_of
 from lib.files.tiff import NODATA_TAG
 from lib.pairing.places import folder_of, without_shared_start
@@ -112,7 +112,7 @@ def read_label_map(file: Path, size: tuple[int, int] | None = None, *, is_named:
         # TIFF files that Pillow cannot open are read below. It turns some wrongly if it opens them by name.
         with suppress(UnidentifiedImageError), file.open("rb") as stream, Image.open(stream) as image:
             if image.mode in ("1", "P"):
-                labels = np.asarray(image).astype(np.int32)
+                labels = read_upright(file, image).astype(np.int32)
                 tags = getattr(image, "tag_v2", {})
                 if tags.get(_PHOTOMETRIC_TAG) == 0:  # Pillow has inverted the stored bits.
                     labels = 1 - labels

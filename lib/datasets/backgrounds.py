@@ -14,6 +14,7 @@ from lib.annotations.label_maps import LabelMapFile, border_of
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.folder import FolderDataset
+from lib.files.images import lay_over, read_upright
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag
@@ -129,8 +130,10 @@ def _vote(dataset: Any, idx: int) -> Background:
 
 def _read_colors(dataset: FileDataset, idx: int, labels: np.ndarray) -> np.ndarray:
     """Return the colors (H, W, 3) of the first mask of an image, at the size of its labels."""
-    with suppress(UnidentifiedImageError), Image.open(dataset.label_files[idx][0]) as mask:
-        return np.asarray(mask.convert("RGB").resize(labels.shape[::-1], Image.Resampling.NEAREST))
+    file = dataset.label_files[idx][0]
+    with suppress(UnidentifiedImageError), file.open("rb") as stream, Image.open(stream) as mask:
+        colors = lay_over(dataset.image_files[idx], read_upright(file, mask, "RGB"), file)
+        return np.asarray(Image.fromarray(colors).resize(labels.shape[::-1], Image.Resampling.NEAREST))
     return np.dstack(3 * [labels])  # The labels of a file without colors count as gray values.
 
 

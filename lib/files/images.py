@@ -243,7 +243,7 @@ def accept_image(
         return image
     try:
         if isinstance(image, Image.Image):
-            pixels = turn(pillow.pixels_of(image), image.getexif().get(ExifTags.Base.Orientation))
+            pixels = pillow.turn_upright(pillow.pixels_of(image), image)
             return to_raw_image(StoredImage(pixels), name)
         if not isinstance(image, Array):
             raise InputError(f"must be an array, a tensor or a PIL image, got {type(image)}")
@@ -316,6 +316,15 @@ def read_stored(
     if stored.pixels.dtype.kind == "c":
         raise InputError("has complex pixels; convert it to their amplitude")
     return stored
+
+
+def read_upright(path: Path, image: Image.Image, mode: str | None = None) -> np.ndarray:
+    """Load a newly opened image in a mode of Pillow, by default its own, and turn it like `read_stored`."""
+    orientation = image.getexif().get(ExifTags.Base.Orientation)
+    pixels = pillow.turn_upright(np.asarray(image.convert(mode) if mode else image), image)
+    if image.format == "TIFF" and orientation and read_header(path)[1] is None:  # It is georeferenced.
+        return turn(pixels, {6: 8, 8: 6}.get(orientation, orientation))  # The others undo themselves.
+    return pixels
 
 
 def _choose_format(path: Path) -> ModuleType:

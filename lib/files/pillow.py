@@ -58,8 +58,8 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
         elif ";16" in str(layout) and image.mode.startswith("RGB"):  # Pillow keeps 8 bits
             wide = read_wide_colors(path)
             if wide is not None:
-                pixels = wide[..., [0, 3]] if str(layout).startswith("LA") else wide
-        pixels = turn(pixels, image.getexif().get(ExifTags.Base.Orientation))
+                pixels = wide[..., [0, 3]] if "LA;" in str(layout) else wide
+        pixels = turn_upright(pixels, image)
         has_opacity, has_colors = pixels.shape[2] in (2, 4), pixels.shape[2] >= 3
         stored = StoredImage(pixels, white, has_opacity, is_lossy=is_lossy, has_colors=has_colors)
         stored = stored._replace(alpha_band=pixels.shape[2] if has_opacity else None)
@@ -76,6 +76,14 @@ def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
                 late = re.search(rb"eXIf((II|MM).*)", file.read(), re.DOTALL)
             exif.load(late[1] if late else b"")
         return (image.height, image.width), exif.get(ExifTags.Base.Orientation)
+
+
+def turn_upright(pixels: np.ndarray, image: Image.Image) -> np.ndarray:
+    """Apply the EXIF orientation of an image to the pixels (H, W, ...) that were loaded from it.
+
+    Pillow turns a TIFF file while it loads it, and then removes the orientation.
+    """
+    return turn(pixels, image.getexif().get(ExifTags.Base.Orientation))
 
 
 def pixels_of(image: Image.Image) -> np.ndarray:

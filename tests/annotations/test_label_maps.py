@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 import tifffile
-from PIL import ExifTags, Image, ImageFilter
+from PIL import ExifTags, Image, ImageFilter, ImageOps
 from skimage.segmentation import slic
 
 from helpers import make_quadrants, write_geotiff
-from lib.annotations.label_maps import read_label_map
+from lib.annotations.label_maps import read_colors, read_label_map
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
@@ -89,12 +89,35 @@ def test_white_may_come_first_in_a_palette(tmp_path):
         np.testing.assert_array_equal(read_label_map(tmp_path / "a.png") > 0, inside > 0)
 
 
-@pytest.mark.parametrize("mode", ["L", "P"])
-def test_a_tiff_file_is_turned_by_its_orientation(tmp_path, mode):
-    labels, exif = make_quadrants()[1].astype(np.uint8), Image.Exif()
-    exif[ExifTags.Base.Orientation] = 6
-    Image.fromarray(labels).convert(mode).save(tmp_path / "a.tif", exif=exif)
-    np.testing.assert_array_equal(read_label_map(tmp_path / "a.tif"), np.rot90(labels, -1))
+def make_mask(mode):
+    """Return `MASK` as an image of a mode, which is red in a palette."""
+    if mode != "P":
+        return Image.fromarray(MASK).convert(mode)
+    image = Image.fromarray(MASK // 255)
+    image.putpalette([0, 0, 0, 128, 0, 0])
+    return image
+
+
+@pytest.mark.parametrize("name", ["a.png", "a.tif"])
+@pytest.mark.parametrize("mode", ["1", "P", "L", "RGB"])
+def test_every_mode_follows_its_orientation(tmp_path, mode, name):
+    for orientation in range(1, 9):
+        image = make_mask(mode)
+        image.getexif()[ExifTags.Base.Orientation] = orientation
+        image.save(tmp_path / name, exif=image.getexif())
+        expected = np.asarray(ImageOps.exif_transpose(image).convert("L")) > 0
+        np.testing.assert_array_equal(read_label_map(tmp_path / name) > 0, expected)
+        if mode == "P":
+            assert read_colors(tmp_path / name) == ({0: 0, 1: "#800000"}, True)
+
+
+@pytest.mark.parametrize("mode", ["1", "P", "L"])
+def test_a_georeferenced_mask_ignores_its_orientation_like_its_image(tmp_path, mode):
+    pytest.importorskip("rasterio")
+    place = {33550: (2.0, 2.0, 0.0), 33922: (0.0, 0.0, 0.0, 500.0, 900.0, 0.0)}  # pixel size and tie point
+    for orientation in range(1, 9):
+        make_mask(mode).save(tmp_path / "a.tif", tiffinfo={**place, ExifTags.Base.Orientation: orientation})
+        np.testing.assert_array_equal(read_label_map(tmp_path / "a.tif") > 0, MASK > 0)
 
 
 @pytest.mark.parametrize("name", ["a.jpg", "a.webp", "a.jp2"])

@@ -6,12 +6,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from PIL import Image
+from PIL import ExifTags, Image
 
 import eval_base_model
 import lib
 import train_base_model
-from lib.datasets.backgrounds import find_backgrounds
+from lib.datasets.backgrounds import ZeroBackground, find_backgrounds
 from lib.datasets.folder import FolderDataset
 from lib.runtime.defaults import VOID
 from lib.training import Recipe
@@ -80,6 +80,21 @@ def test_a_color_is_the_background_whichever_objects_a_mask_shows(color):
     images = build_crops(FolderDataset(Path("data"))).dataset
     for idx, expected in enumerate(objects):
         np.testing.assert_array_equal(images[idx].annotations[0] == 0, expected == 0)
+
+
+@pytest.mark.parametrize("has_own_orientation", [True, False])
+def test_the_colors_of_a_mask_are_turned_like_its_labels(has_own_orientation):
+    exif, is_object = Image.Exif(), (COLUMNS < 20) & (np.indices(DISK.shape)[0] < 20)
+    exif[ExifTags.Base.Orientation] = 6
+    mask = Image.fromarray(np.uint8(np.where(~is_object[..., None], (0, 200, 0), (255, 0, 0))))
+    for folder in ("images", "masks"):
+        Path(folder).mkdir()
+    Image.fromarray(SCENE.image_rgb).save("images/a.png", exif=exif)
+    mask.save("masks/a.png", exif=exif if has_own_orientation else b"")
+    dataset = FolderDataset(Path.cwd())
+    assert find_backgrounds(dataset) == [(0, 200, 0)]
+    (labels,) = ZeroBackground(dataset, dataset, [(255, 0, 0)])[0].annotations
+    np.testing.assert_array_equal(labels == 0, np.rot90(is_object, -1))
 
 
 def test_a_polygon_is_an_object_even_if_it_fills_the_border():

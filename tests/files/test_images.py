@@ -12,7 +12,15 @@ from PIL import Image
 
 from helpers import NEEDS_AVIF, insert_png_chunk, make_quadrants, to_rgb_array
 from lib.files import tiff
-from lib.files.images import ImageReader, accept_image, is_image, read_image, read_image_shape, read_mask
+from lib.files.images import (
+    ImageReader,
+    accept_image,
+    is_image,
+    read_image,
+    read_image_shape,
+    read_mask,
+    read_stored,
+)
 from lib.files.values import read_values
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
@@ -239,6 +247,16 @@ def test_grey_png_of_two_bits_with_a_transparent_value(tmp_path):
     insert_png_chunk(path, b"IDAT", zlib.compress(b"\0" + bytes([0b01_10_00_00])), before=b"IEND")
     assert read_image(path)[0, :, 0].tolist() == [255, 170]
     assert read_mask(path).tolist() == [[False, True]]
+
+
+@pytest.mark.parametrize("is_interlaced", [False, True])
+def test_gray_and_alpha_of_16_bits_are_two_bands(tmp_path, is_interlaced):
+    """A single pixel is stored alike with and without interlacing."""
+    path, header = tmp_path / "a.png", struct.pack(">IIBBBBB", 1, 1, 16, 4, 0, 0, is_interlaced)
+    path.write_bytes(b"\x89PNG\r\n\x1a\n" + bytes(4) + b"IEND\xae\x42\x60\x82")
+    insert_png_chunk(path, b"IHDR", header, before=b"IEND")
+    insert_png_chunk(path, b"IDAT", zlib.compress(struct.pack(">BHH", 0, 1000, 50_000)), before=b"IEND")
+    assert read_stored(path).pixels.tolist() == [[[1000, 50_000]]]
 
 
 def test_a_png_that_is_turned_by_a_note_behind_its_pixels(tmp_path):

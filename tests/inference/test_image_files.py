@@ -12,7 +12,7 @@ import time
 import numpy as np
 import pytest
 import torch
-from PIL import Image
+from PIL import ExifTags, Image
 
 import inference_base_model
 from helpers import full_disk, make_quadrants
@@ -113,6 +113,15 @@ def test_label_maps_beside_their_images_are_left_out(photos, tmp_path, caplog):
     segment("--image=photos", "--out=o")
     assert files_below(tmp_path / "o") == sorted(f"{name}.png" for name in [*ALL, "a.2", "f"])
     assert "skipped 3 label maps next to their images" in caplog.text
+
+
+def test_a_label_map_with_the_orientation_of_its_image_is_skipped(photos, tmp_path):
+    (image_rgb, labels), exif = make_quadrants(), Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    Image.fromarray(image_rgb).save(photos / "f.jpg", exif=exif)
+    Image.fromarray(labels.astype(np.uint8)).save(photos / "f.png", exif=exif)
+    segment("--image=photos", "--out=o")
+    assert files_below(tmp_path / "o") == sorted(f"{name}.png" for name in [*ALL, "f"])
 
 
 @pytest.mark.parametrize("mask", ["photos/{name}_mask.png", "masks"])
