@@ -152,6 +152,7 @@ def test_other_channels_join_the_features_of_a_flow_layer():
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_the_flow_layer_compiles():
     layer = SuperpixelLayer(build("fast_flow")).train()
     layer.model.n_iter = 2  # Further iterations repeat the same graph.

@@ -181,6 +181,7 @@ def test_adapters(network, adapt):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.parametrize("build", ["sequential", pytest.param("fast", marks=NEEDS_FULL_GRAPH)], indirect=True)
 def test_export_with_a_free_batch_size(network):
     program = torch.export.export(network, (IMAGES[:2],), dynamic_shapes=[{0: torch.export.Dim("batch")}])
@@ -190,6 +191,7 @@ def test_export_with_a_free_batch_size(network):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 @NEEDS_FULL_GRAPH
 def test_a_saved_export_of_the_bare_layer_returns_its_assignment():
     layer, file, batch = SuperpixelLayer.from_checkpoint(), io.BytesIO(), {0: torch.export.Dim("batch")}

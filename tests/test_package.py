@@ -95,6 +95,7 @@ def test_the_wheel_writes_supervoxels_and_propagates_a_mask(site, tmp_path):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_the_wheel_adapts_evaluates_and_classifies(site, tmp_path):
     def run(command):
         return run_python(f"-m ssn_superpixels.{command}".split(), tmp_path, site)
@@ -306,6 +307,6 @@ def test_one_version_everywhere():
 
 def test_the_workflow_has_the_steps_of_the_ci():
     workflow = (REPO_ROOT / ".github/workflows/tests.yml").read_text()
-    commands = r"^(?:test_command=')?((?:pip install|python -m pytest|python .ci|ruff|mypy).*?)'?(?: & #.*)?$"
+    commands = r"^(?:\w+_command=')?((?:pip install|python -m pytest|python .ci|ruff|mypy).*?)'?(?: & #.*)?$"
     for command in re.findall(commands, (REPO_ROOT / ".ci/run").read_text(), re.MULTILINE):
         assert f"- run: {command}\n" in workflow

@@ -16,6 +16,7 @@ def make_features(shape, *, batch=2, channels=4, dtype=torch.float64):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.parametrize("is_masked", [False, True])
 @NEEDS_FULL_GRAPH
 def test_a_program_with_the_clustering_in_it_can_be_compiled(is_masked):
@@ -142,6 +143,7 @@ def test_per_sample_gradients_with_function_transforms():
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_gpu_program_with_the_clustering_can_be_traced(gpu):
     """Tracing runs on fake tensors, which cannot be pinned."""
 

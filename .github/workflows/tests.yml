@@ -29,8 +29,12 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: requirements*.txt
+      - run: pip install -r requirements.txt -e .
+      - run: python .ci/check_readme.py
+        if: runner.os == 'Linux'
+      - run: pip uninstall --yes ssn-superpixels
       - run: pip install -r requirements-dev.txt && python -m pytest
-      - run: python -m pytest -m "slow or integration"
+      - run: python -m pytest -m "(slow or integration) and not release" --durations=50
       - run: ruff check .
       - run: ruff format --check .
       - run: python .ci/check_wording.py

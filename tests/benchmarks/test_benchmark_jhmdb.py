@@ -20,6 +20,8 @@ from lib.postprocessing.connectivity import enforce_connectivity
 from scenes import make_clip
 from ssn_superpixels import Segmenter
 
+pytestmark = pytest.mark.benchmark
+
 SHAPE = 80, 120
 CLIPS = (
     "run/Eden_run_f_cm_np1_ri_med_0",

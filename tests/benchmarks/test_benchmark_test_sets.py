@@ -10,6 +10,8 @@ from benchmarks import benchmark_test_sets as benchmark, convert_videos
 from helpers import fails_with
 from scenes import make_clip, make_two_disks
 
+pytestmark = pytest.mark.benchmark
+
 SHAPE = 40, 60
 
 

@@ -171,6 +171,7 @@ def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
     examples, rng = lib.build_click_examples(splits[0], 3, "training"), np.random.default_rng(0)
     episodes = [Episode(each, ClickCues(each.regions), rng) for each in 10 * examples]

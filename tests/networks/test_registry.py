@@ -172,6 +172,7 @@ def test_features_of_the_wrong_shape_are_named():
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_it_exports(tmp_path):
     loaded = load_model("none")._replace(model=SSNModel(4, n_mid_channels=4, architecture="TwoHeads"))
     torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")
@@ -179,6 +180,7 @@ def test_it_exports(tmp_path):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_the_example_of_the_manual(bsds_root, tmp_path):
     """Add the file to a copy of the repository, and run the command with fewer and smaller crops."""
     section = METHOD_PAGE.split("### Adding a feature network\n")[1].split("\n##")[0]
@@ -230,6 +232,7 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_a_fusion_network_exports(plain_fusion, tmp_path):
     loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
     torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")

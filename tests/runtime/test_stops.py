@@ -69,6 +69,7 @@ def test_a_signal_to_all_processes_saves_a_training_that_resumes(
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_two_ranks_share_their_work_and_stop_together(bsds_root, base_weights, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     launcher = ("-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2")

@@ -27,6 +27,7 @@ train_base_model.main()
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights, tmp_path):
     start, path = add_contours(load_model(base_weights), ContourNetwork()), tmp_path / "start.pth"
     save_checkpoint({"weights": start.model.state_dict(), **start.settings()}, path)

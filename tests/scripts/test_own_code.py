@@ -38,6 +38,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.posix_signals
 def test_quitting_the_debugger_ends_the_script_and_its_workers(bsds_root):
     done = subprocess.run(

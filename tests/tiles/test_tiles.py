@@ -341,6 +341,7 @@ def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
 
 
 @pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.posix_signals
 def test_a_cluster_gives_the_same_labels_although_a_worker_is_killed():
     from distributed import Client, LocalCluster

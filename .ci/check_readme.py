@@ -1,0 +1,154 @@
+"""Run the commands and the Python examples of the README, with generated data and a few training steps.
+
+Start this script in an environment that has only what the README installs, so that a missing requirement
+fails. It downloads nothing, and writes only to a temporary folder.
+"""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+from PIL import Image
+from scipy.io import savemat
+
+ROOT = Path(__file__).resolve().parent.parent
+SHAPE = 96, 128  # of the generated images, in pixels
+
+Command = tuple[str, str]  # The text that is printed, and the line for the shell.
+
+# These options are appended to the commands of a script.
+SHORTER = {
+    "train_base_model.py": "--train_iter 2 --batchsize 2 --crop_size 64",
+    "train_optflow_composite_model.py": "--train_iter 2 --batchsize 2 --crop_size 64",
+}
+# The generated backbone has another checksum than the real one. This program accepts it, and runs a script.
+WITH_BACKBONE = """
+import runpy, sys
+from lib.training import contour_network
+contour_network._BACKBONE_SHA256 = sys.argv[1]
+del sys.argv[:2]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def draw_disk(seed: int, shift: int = 0) -> tuple[Image.Image, np.ndarray]:
+    """Return a noisy image of a disk that has moved right by `shift` pixels, and its mask (H, W)."""
+    rows, cols = np.indices(SHAPE)
+    mask = np.hypot(rows - 45, cols - 50 - shift) < 25
+    rng = np.random.default_rng(seed)
+    background, disk = rng.integers(0, 100, (2, *SHAPE, 3)) + rng.integers(0, 156, (2, 1, 1, 3))
+    return Image.fromarray(np.where(mask[..., None], np.roll(disk, shift, 1), background).astype("u1")), mask
+
+
+def write_bsds(root: Path) -> None:
+    """Write two images per split in the layout of BSDS500."""
+    for seed, split in enumerate(2 * ["train", "val", "test"]):
+        images, annotations = (root / "BSDS500/data" / kind / split for kind in ("images", "groundTruth"))
+        for folder in (images, annotations):
+            folder.mkdir(parents=True, exist_ok=True)
+        image, mask = draw_disk(seed)
+        image.save(images / f"{seed}.jpg")
+        cells = np.array([[{"Segmentation": mask.astype(np.uint16) + 1}]])
+        savemat(annotations / f"{seed}.mat", {"groundTruth": cells})
+
+
+def write_davis(root: Path) -> None:
+    """Write one video of three frames per split in the layout of DAVIS 2016."""
+    from lib.datasets.davis import read_split
+
+    videos = [read_split(split)[0] for split in ("train", "val", "test")]
+    (root / "ImageSets/480p").mkdir(parents=True)
+    (root / "ImageSets/480p/trainval.txt").write_text("\n".join(videos))
+    for seed, video in enumerate(videos):
+        frames, masks = (root / kind / "480p" / video for kind in ("JPEGImages", "Annotations"))
+        for folder in (frames, masks):
+            folder.mkdir(parents=True)
+        for idx in range(3):
+            image, mask = draw_disk(seed, shift=4 * idx)
+            image.save(frames / f"{idx:05}.jpg")
+            Image.fromarray(255 * mask.astype(np.uint8)).save(masks / f"{idx:05}.png")
+
+
+def write_backbone(cache: Path) -> str:
+    """Write a random backbone into a Hugging Face cache, and return its checksum."""
+    from lib.checkpoints.tensors import encode_safetensors
+    from lib.training import contour_network as source
+
+    weights = {}
+    for name, weight in source.ContourNetwork().stages.state_dict().items():
+        for ours, theirs in source._NAMES_IN_TIMM.items():
+            name = re.sub(ours, theirs, name)
+        weights[name] = weight
+    repo, commit = cache / f"models--{source._BACKBONE_REPO.replace('/', '--')}", 40 * "a"
+    file = repo / "snapshots" / commit / source._BACKBONE_FILE
+    for path, content in ((repo / "refs/main", commit.encode()), (file, encode_safetensors(weights, {}))):
+        path.parent.mkdir(parents=True)
+        path.write_bytes(content)
+    return source.file_sha256(file)
+
+
+def list_commands(block: str, language: str, checksum: str) -> list[Command]:
+    """Return the commands of a code block, without the installations, which .ci/run carries out."""
+    if language == "python":
+        return [(f"Python: {block.splitlines()[0]} ...", shlex.join(["python", "-c", block]))]
+    commands = []
+    for line in block.replace("\\\n", " ").splitlines():
+        line = re.sub(r"(^|\s+)#.*", "", line)
+        if line.startswith("pip install"):
+            if f"'{line}'" not in (ROOT / ".ci/run").read_text("utf-8"):
+                sys.exit(f".ci/run does not run this command of the README: {line}")
+        elif line:
+            short = " ".join([line, *(options for name, options in SHORTER.items() if name in line)])
+            if "--recipe scratch" in line:
+                short = short.replace("python", shlex.join(["python", "-c", WITH_BACKBONE, checksum]), 1)
+            commands.append((line, short))
+    return commands
+
+
+def run_in_order(commands: list[Command], folder: Path) -> bool:
+    """Run commands with one thread and print their times. Return False as soon as one fails."""
+    variables = {"HF_HUB_CACHE": str(folder / "hub"), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+    for title, line in commands:
+        start = time.monotonic()
+        run = subprocess.run(
+            ["bash", "-c", line], cwd=folder, env=os.environ | variables, capture_output=True
+        )
+        print(f"{time.monotonic() - start:5.1f} s  {title}", flush=True)
+        if run.returncode:
+            print(
+                f"{(run.stdout + run.stderr).decode()}\nThis part of the README failed: {title}", flush=True
+            )
+            return False
+    return True
+
+
+def main() -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    with TemporaryDirectory() as temporary, ThreadPoolExecutor() as pool:
+        folder = Path(temporary)
+        for path in (*ROOT.glob("*.py"), *(ROOT / name for name in ("demo", "lib", "trained_models"))):
+            (folder / path.name).symlink_to(path)
+        write_bsds(folder / "BSR")
+        write_davis(folder / "DAVIS2016/DAVIS")
+        checksum = write_backbone(folder / "hub")
+        # The blocks of the training depend only on each other, so they run in parallel with the others.
+        training: list[Command] = []
+        others: list[Command] = []
+        for language, block in re.findall(r"^```(bash|python)\n(.*?)^```$", readme, re.DOTALL | re.MULTILINE):
+            chain = training if re.search(r"\btrain_\w+\.py|\blog\w*/", block) else others
+            chain += list_commands(block, language, checksum)
+        if not all(pool.map(partial(run_in_order, folder=folder), (training, others))):
+            sys.exit("A command or an example of the README failed.")
+
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(ROOT))
+    main()
