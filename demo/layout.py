@@ -167,10 +167,10 @@ class Widgets:
         self.current = gr.Dropdown([name], value=name, label="Object", filterable=False, elem_id="choose")
         self.name = gr.Textbox(name, label="Name", info=_NAME_INFO, max_lines=1, elem_id="rename")
         with gr.Row(elem_id="objects"):
-            self.delete = gr.Button("Delete", size="sm", min_width=60, elem_id="delete")
-            self.merge = gr.Button("Merge into", size="sm", min_width=80, elem_id="merge")
+            self.delete = gr.Button("Delete", size="sm", scale=0, min_width=56, elem_id="delete")
+            self.merge = gr.Button("Merge into", size="sm", scale=0, min_width=64, elem_id="merge")
             self.target = gr.Dropdown(
-                [], label="Object to merge into", container=False, filterable=False, min_width=90
+                [], label="Object to merge into", container=False, filterable=False, min_width=110
             )
         self.kind = gr.Dropdown(list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False)
         self.keyframes = gr.Radio([], label="Annotated frames", visible=False, elem_id="keyframes")

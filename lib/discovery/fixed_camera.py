@@ -123,4 +123,6 @@ def _rate_new_track(
     for idx in (idx for idx in track if idx - 1 in track):
         agreement = iou(frames[idx], carry_mask(frames[idx - 1 : idx + 1], track[idx - 1]), track[idx])
         evidence[idx] = agreement, max(travel, float(frames[idx].average(labels[idx] > 0, track[idx])))
-    return rate_object(max(areas, key=areas.__getitem__), track, frames, evidence) if evidence else None
+    if not any(moving for _, moving in evidence.values()):
+        return None
+    return rate_object(max(areas, key=areas.__getitem__), track, frames, evidence)

@@ -49,7 +49,8 @@ def propagate_shots(
     The masks of the `corrected` frames are complete, even if the others are partial. In some frames,
     `guessed` (H, W) marks the pixels whose labels come from an earlier propagation, and not from the user.
     """
-    dtype, fill = np.result_type(*masks.values()), _BACKGROUND if ignore_label is None else int(ignore_label)
+    dtype = np.result_type(*{mask.dtype for mask in masks.values()})
+    fill = _BACKGROUND if ignore_label is None else int(ignore_label)
     if np.array(fill).astype(dtype).item() != fill:
         dtype = np.promote_types(dtype, np.min_scalar_type(fill))
     of_keyframes = {}

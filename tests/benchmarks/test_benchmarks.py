@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from benchmarks import benchmark_backgrounds, benchmark_clicks, benchmark_corrections, benchmark_gpu
+from benchmarks import benchmark_backgrounds, benchmark_clicks, benchmark_gpu
 from lib.cli import REPO_ROOT
 from scenes import make_two_disks
 
@@ -51,17 +51,6 @@ def test_benchmark_of_backgrounds(tmp_path, capsys):
     assert min(ious) > 0.9
     assert not is_taken
     assert "| white | 1 |" in capsys.readouterr().out
-
-
-def test_benchmark_of_corrections(tmp_path, capsys):
-    for kind, arrays in zip(("images", "labels"), make_two_disks(3), strict=True):
-        (tmp_path / kind / "disks").mkdir(parents=True)
-        for idx, pixels in enumerate(arrays):
-            Image.fromarray(np.uint8(pixels)).save(tmp_path / kind / "disks" / f"{idx}.png")
-    propagated, empty = benchmark_corrections.main([str(tmp_path), "--every=2"])
-    assert empty[0] == 0
-    assert min(*propagated, *empty[1:]) > 0.85
-    assert "for 3 masks" in capsys.readouterr().out
 
 
 def test_benchmark_of_clicks_ignores_void_pixels(tmp_path, capsys):

@@ -80,6 +80,12 @@ def test_a_shadow_neither_joins_its_object_nor_becomes_one(is_tracked, monkeypat
     assert found[is_shadow].mean() < 0.2
 
 
+def test_an_object_that_only_appears_is_not_a_moving_one(monkeypatch):
+    frames, truth = move_disks([[*9 * [(-99, -99)], *7 * [(48, 80)]]])
+    graph = VideoGraph(SEGMENTER, add_noise(frames, 6), single_shot=True)
+    assert not complete(graph, 0 * truth, monkeypatch).any()
+
+
 @pytest.mark.slow
 def test_a_waving_tree_is_not_an_object():
     frames, truth = move_disks([[(75, 20 + 7 * t) for t in range(16)]])

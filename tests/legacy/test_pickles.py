@@ -22,3 +22,9 @@ def test_a_class_loads_from_its_former_module(module, name):
     found = pickle.loads(f"cssn_superpixels.lib.legacy.{module}\n{name}\n.".encode())
     assert found.__name__ == name
     assert "legacy" in found.__module__
+
+
+@pytest.mark.parametrize(("module", "name"), [("graph", "VideoGraph"), ("linking", "LinkedVideo")])
+def test_a_video_graph_of_version_1_22_finds_its_classes(module, name):
+    found = pickle.loads(f"cssn_superpixels.lib.video.{module}\n{name}\n.".encode())
+    assert (found.__name__, found.__module__) == (name, f"ssn_superpixels.lib.video_objects.{module}")
