@@ -39,23 +39,22 @@ class EditedLabels(NamedTuple):
         """
         leaves, owner = image.graph.leaves, int(self.labels[point])
         crop = np.s_[corner[0] : corner[0] + leaves.shape[0], corner[1] : corner[1] + leaves.shape[1]]
-        result = self._replace(
-            labels=self.labels.copy(), clicks=(*self.clicks, LabelClick(point, label, owner))
+        result = EditedLabels(
+            self.labels.copy(), self.initial, (*self.clicks, LabelClick(point, label, owner))
         )
-        point, labels, initial = (
-            (point[0] - corner[0], point[1] - corner[1]),
-            result.labels[crop],
-            self.initial[crop],
-        )
+        point = point[0] - corner[0], point[1] - corner[1]
         if owner == label or leaves[point] == OUTSIDE:  # The click only informs the later ones.
             return result
         moved = (each._replace(point=tuple(np.subtract(each.point, corner))) for each in result.clicks)
-        history = [each for each in moved if _is_inside(each.point, leaves)]
+        labels, initial = result.labels[crop], self.initial[crop]  # Writing to the crop changes the result.
+        cropped = EditedLabels(
+            labels, initial, tuple(each for each in moved if _is_inside(each.point, leaves))
+        )
 
         edited, regions = label or owner, image.regions
-        clicks, logits = _ask_object(image, EditedLabels(labels, initial, tuple(history)), edited)
+        clicks, logits = _ask_object(image, cropped, edited)
         if label and owner:
-            _, theirs = _ask_object(image, EditedLabels(labels, initial, tuple(history)), owner)
+            _, theirs = _ask_object(image, cropped, owner)
             # A given mask is better founded than a first click, so both objects must agree that a region
             # changes its owner. If clicks have made the mask, the surer answer wins a region that both claim.
             joint = np.minimum(logits, -theirs if np.any(initial == owner) else logits - theirs)

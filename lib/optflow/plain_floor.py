@@ -17,16 +17,20 @@ def clear_plain_floor(flow: np.ndarray, source: np.ndarray, target: np.ndarray) 
     """Zero the flow (H, W, 2) of a plain, unchanged area that covers most of two gray frames (H, W)."""
     sampled = np.s_[::_BLOCK, ::_BLOCK]
     noise = np.median(np.abs(source[sampled] - target[sampled].astype(np.float32)))
-    first, second = (
-        average_blocks(each[..., None].astype(np.float32), _BLOCK)[..., 0] for each in (source, target)
-    )
-    is_plain = maximum_filter(first, 3) - minimum_filter(first, 3) < _MAX_RANGE + noise
-    is_plain &= np.abs(second - first) < _MAX_CHANGE + noise
+    blocks = _average(source)
+    is_plain = maximum_filter(blocks, 3) - minimum_filter(blocks, 3) < _MAX_RANGE + noise
     if is_plain.mean() < _MIN_FLOOR:
         return
+    is_plain &= np.abs(_average(target) - blocks) < _MAX_CHANGE + noise
     components = label(is_plain)[0]  # The outline of a plain object separates it from the floor.
-    is_floor = components == np.bincount(components[is_plain]).argmax()
+    is_floor = is_plain & (components == np.bincount(components[is_plain], minlength=1).argmax())
+    if is_floor.mean() < _MIN_FLOOR:
+        return
     vectors = flow[sampled][is_floor]
     scatter = np.median(np.linalg.norm(vectors - np.median(vectors, axis=0), axis=1))
-    if is_floor.mean() >= _MIN_FLOOR and scatter > _MIN_SCATTER:
+    if scatter > _MIN_SCATTER:
         flow[is_floor.repeat(_BLOCK, axis=0).repeat(_BLOCK, axis=1)[: len(flow), : flow.shape[1]]] = 0
+
+
+def _average(gray: np.ndarray) -> np.ndarray:
+    return average_blocks(gray[..., None].astype(np.float32), _BLOCK)[..., 0]

@@ -157,7 +157,7 @@ class VideoAnnotation:
         ):
             text = f"must be a binary mask {edited.labels.shape} of one object, such as labels == 1"
             raise InputError(f"{text}, got {mask.dtype} of the shape {mask.shape}", parameter="mask")
-        return self._edit(frame, edited.paint(edited.labels == label, 0).paint(mask != 0, label))
+        return self._edit(frame, edited.paint(edited.labels == label, 0).paint(mask != 0, label), whole=label)
 
     def erase(self, frame: int, label: int) -> np.ndarray:
         """State that an object is absent from a frame, and return the labels of the frame.
@@ -173,7 +173,7 @@ class VideoAnnotation:
             Label of the object.
         """
         edited, label = self._open(frame), self._check_object(label)
-        return self._edit(frame, edited.paint(edited.labels == label, 0), erased=(label,))
+        return self._edit(frame, edited.paint(edited.labels == label, 0), whole=label)
 
     def remove(self, label: int) -> None:
         """Remove an object from all frames. The other objects keep their labels.
@@ -273,8 +273,8 @@ class VideoAnnotation:
     def _open(self, frame: int) -> EditedLabels:
         return self._state.open_frame(self._check_frame(frame))
 
-    def _edit(self, frame: int, edited: EditedLabels, erased: tuple[int, ...] = ()) -> np.ndarray:
-        self._stack += (self._state.edit_frame(int(frame), edited, erased),)
+    def _edit(self, frame: int, edited: EditedLabels, whole: int | None = None) -> np.ndarray:
+        self._stack += (self._state.edit_frame(int(frame), edited, whole),)
         return self.labels(frame)
 
     def _update(self, progress: Progress | None) -> None:

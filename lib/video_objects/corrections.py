@@ -30,10 +30,12 @@ def propagate_edits(state: State, graph: LinkedVideo, progress: StageProgress) -
         )
         for idx, (_, mask) in enumerate(progress("propagating", results, len(shown))):
             shown[idx] = pack(np.where(mask > 0, mask, shown[idx].unpack()))
+    edits = {}
     for idx, frame in state.edits.items():  # Only an object that the user has not seen there may be added.
         seen = frame.mask.unpack()
         shown[idx] = pack(np.where(seen > 0, seen, shown[idx].unpack()))
-    return replace(state, shown=tuple(shown), histories={}, is_propagated=True)
+        edits[idx] = frame._replace(expected=frame.expected | labels_of(seen))
+    return replace(state, shown=tuple(shown), edits=edits, histories={}, is_propagated=True)
 
 
 def _complete_keyframes(state: State, graph: LinkedVideo, progress: StageProgress) -> State:

@@ -5,7 +5,7 @@ masks of the found objects are kept as a guess, and only the changes to them are
 """
 
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Self
 
@@ -69,12 +69,15 @@ class State:
         initial, clicks = self.histories.get(idx, (self.shown[idx], ()))
         return EditedLabels(self.shown[idx].unpack(), initial.unpack(), clicks)
 
-    def edit_frame(self, idx: int, edited: EditedLabels, erased: Collection[int] = ()) -> Self:
-        """Return the state after an edit of the result of `open_frame`, which may state absent objects."""
+    def edit_frame(self, idx: int, edited: EditedLabels, whole: int | None = None) -> Self:
+        """Return the state after an edit of the result of `open_frame`.
+
+        If the edit states the `whole` mask of an object, which may be empty, none of it is a guess.
+        """
         before, mask = self.shown[idx].unpack(), pack(edited.labels)
         state = replace(self, histories={**self.histories, idx: (pack(edited.initial), edited.clicks)})
-        is_changed = edited.labels != before
-        if not is_changed.any() and not erased:
+        is_changed = (edited.labels != before) | (edited.labels == whole)
+        if not is_changed.any() and whole not in self.objects:
             return state
         is_guessed, expected = np.full(before.shape, np.isin(before, self.manual).any()), labels_of(before)
         if earlier := self.edits.get(idx):
@@ -83,7 +86,8 @@ class State:
             is_guessed = earlier.is_guessed.unpack().astype(bool) | is_carried
             # An object that is added and removed again between two propagations has not been erased.
             expected = earlier.expected | (expected - labels_of(earlier.mask.unpack()))
-        frame = EditedFrame(mask, pack(is_changed), pack(is_guessed & ~is_changed), expected.union(erased))
+        expected |= self.objects & {whole}
+        frame = EditedFrame(mask, pack(is_changed), pack(is_guessed & ~is_changed), expected)
         objects = self.objects | labels_of(edited.labels)
         return replace(
             state,

@@ -10,6 +10,7 @@ from PIL import Image
 import propagate_masks
 from helpers import write_frames
 from lib.files.marks import read_guessed
+from lib.propagation.sweeps import Sweeper
 from lib.runtime.errors import InputError
 from lib.video_objects import source
 from scenes import make_two_disks
@@ -164,6 +165,29 @@ def test_the_script_reproduces_manual_work_from_the_saved_keyframes(empty, is_er
     )
     np.testing.assert_array_equal([Image.open(file) for file in files], saved)
     assert (tmp_path / "again/objects.csv").read_text() == (tmp_path / "out/objects.csv").read_text()
+
+
+def test_clicking_an_object_out_of_its_own_keyframe_ends_it_there(empty):
+    empty.click(0, center(0, 1), 1)
+    empty.click(4, center(4, 1), 1)
+    empty.propagate()
+    assert not empty.click(4, center(4, 1), 0).any()
+    assert empty.propagate().any(axis=(1, 2))[[0, 4, 5, 6]].tolist() == [True, False, False, False]
+
+
+def test_unchanged_pixels_of_a_keyframe_have_half_the_weight(empty, monkeypatch):
+    weights, start = {}, Sweeper.start
+
+    def record(self, idx, keyframes, *arguments):
+        weights[idx] = set(keyframes.given[idx].sum(axis=1).round(3))
+        return start(self, idx, keyframes, *arguments)
+
+    empty.click(0, center(0, 1), 1)
+    empty.propagate()
+    empty.click(3, SQUARE, 1)
+    monkeypatch.setattr(Sweeper, "start", record)
+    empty.propagate()
+    assert (weights[0], min(weights[3]), max(weights[3])) == ({1}, 0.5, 1)
 
 
 def test_saving_again_deletes_stale_keyframes_but_overwrites_no_edited_one(empty, tmp_path):
