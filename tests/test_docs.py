@@ -48,6 +48,7 @@ FOREIGN_OPTIONS = {
         "--methods",
         "--n_rounds",
         "--n_frames",
+        *("--n_clips", "--first_seed", "--plot"),
         "--instances",
         *("--camvid_root", "--camvid", "--davis", "--bms26", "--sbi2015", "--xiph", "--svxbench", "--scores"),
     ),

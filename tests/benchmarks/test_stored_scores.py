@@ -97,7 +97,7 @@ def test_the_median_gain_and_the_titles_that_gain():
     page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
     coarse, fine = (read_gains(*column) for column in JHMDB)
     assert f"| median gain | {np.median(coarse):+.3f} | {np.median(fine):+.3f} |" in page
-    assert f"| source videos that improve, of 219 | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
+    assert f"| titles that improve, of 219 | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
 
 
 @pytest.mark.parametrize(
