@@ -86,6 +86,8 @@ def estimate_background(
 
     The masks (R,) of each frame mark the regions of the known objects, and these with all that move.
     """
+    if len(frames) < 3:  # A median needs a majority.
+        return None
     chosen = np.unique(np.linspace(0, len(frames) - 1, _N_SAMPLES).astype(int))
     images = np.stack([_blur(frames[idx].small_rgb, _BLUR) for idx in chosen])
     is_untracked, is_free = (

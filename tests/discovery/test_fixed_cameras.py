@@ -81,9 +81,10 @@ def test_a_shadow_neither_joins_its_object_nor_becomes_one(is_tracked, monkeypat
 
 
 def test_an_object_that_only_appears_is_not_a_moving_one(monkeypatch):
-    frames, truth = move_disks([[*9 * [(-99, -99)], *7 * [(48, 80)]]])
-    graph = VideoGraph(SEGMENTER, add_noise(frames, 6), single_shot=True)
-    assert not complete(graph, 0 * truth, monkeypatch).any()
+    frames, truth = move_disks([[(20, 20 + 8 * t) for t in range(16)], [*9 * [(-99, -99)], *7 * [(75, 80)]]])
+    found = complete(VideoGraph(SEGMENTER, add_noise(frames)), truth == 1, monkeypatch)
+    assert found.max() == 1
+    assert not found[truth == 2].any()
 
 
 @pytest.mark.slow
@@ -112,7 +113,7 @@ def test_a_slow_object_that_never_uncovers_its_background_is_kept(monkeypatch):
     assert count_found(found, truth, min_iou=0.85) == 1
 
 
-@pytest.mark.parametrize("lefts", [range(0, 12, 2), [0, 2, 1, 3, 0, 2]], ids=["pan", "shake"])
+@pytest.mark.parametrize("lefts", [range(0, 12, 2), [0, 2, 1, 3, 0, 2], [0, 1]], ids=["pan", "shake", "two"])
 def test_a_camera_that_is_not_fixed_gets_no_background(lefts):
     frames = VideoGraph(SEGMENTER, [ASTRONAUT[:96, left : left + 160] for left in lefts])._linked.frames
     nothing = [np.zeros(len(frame), bool) for frame in frames]
