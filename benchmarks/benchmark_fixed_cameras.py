@@ -1,8 +1,8 @@
 """Compare the moving objects with OpenCV's MOG2 on eleven whole videos of SBI2015.
 
 The score is the J of the foreground, averaged over the frames that show an object, and then over the videos.
-The uncertain rim of an annotated object counts as foreground. MOG2 first learns the whole video, and its
-masks are cleaned of small components and holes. It is tuned on every fourth frame of the same videos.
+The uncertain rim of an annotated object counts as foreground. MOG2 first learns every fourth frame of a
+video, and is tuned on these frames. Its masks are cleaned of small components and holes.
 
     python -m benchmarks.benchmark_fixed_cameras SBI2015_dataset
 """
@@ -46,17 +46,18 @@ def read_fixed_cameras(source: Path) -> list[Video]:
     return [video for video in read_videos("sbi2015", source) if video.name not in SKIPPED]
 
 
-def score_masks(masks: Iterable[np.ndarray], truths: Sequence[np.ndarray]) -> float:
+def score_masks(masks: Iterable[np.ndarray], truths: Iterable[np.ndarray]) -> float:
     """Return the mean J of Boolean masks, in the frames that show an object."""
     pairs = zip(masks, truths, strict=True)
     return float(np.mean([region_similarity(mask, truth) for mask, truth in pairs if truth.any()]))
 
 
-def run_mog2(images: Sequence[np.ndarray], settings: Mog2) -> Iterator[np.ndarray]:
-    """Yield the foreground of each frame (H, W, 3)."""
-    model = cv2.createBackgroundSubtractorMOG2(len(images), settings.threshold, settings.removes_shadows)
-    for idx in np.random.default_rng(0).permutation(len(images)):  # No part of the video is favored.
-        model.apply(images[idx])
+def run_mog2(images: Sequence[np.ndarray], settings: Mog2, step: int = 1) -> Iterator[np.ndarray]:
+    """Learn the background from every `step`-th frame (H, W, 3), and yield the foreground of each one."""
+    learned = images[::step]
+    model = cv2.createBackgroundSubtractorMOG2(len(learned), settings.threshold, settings.removes_shadows)
+    for idx in np.random.default_rng(0).permutation(len(learned)):  # No part of the video is favored.
+        model.apply(learned[idx])
     model.setBackgroundRatio(settings.background_ratio)
     disk = cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (settings.closing, settings.closing))
     for image in images:
@@ -94,7 +95,7 @@ def main(argv: Sequence[str] | None = None) -> np.ndarray:
         seconds = (time.process_time() - start) / len(labels)
         images, truths = read_annotated(video)
         ours = score_masks((labels[idx] > 0 for idx in sorted(video.masks)), truths)
-        theirs = score_masks(run_mog2(images, settings), truths)
+        theirs = score_masks(run_mog2(images, settings, TUNING_STEP), truths)
         print(f"{video.name},{ours:.4f},{theirs:.4f},{labels.max()},{seconds:.3f}", flush=True)
         scores.append([ours, theirs])
     means = np.mean(scores, axis=0)
