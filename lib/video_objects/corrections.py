@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,6 +17,15 @@ from lib.video_objects.state import Packed, State, labels_of, pack
 
 _MAX_GROWTH = 2  # A change that has grown by this factor has spread beyond its part, and is given up.
 _WHOLE = 0.9  # A change of this fraction of an object applies to all of it.
+
+
+class Change(NamedTuple):
+    """Regions that the user has given another label, followed through a shot."""
+
+    track: Track
+    old: int
+    new: int
+    is_whole: bool  # True if it affects a whole object
 
 
 def propagate_edits(state: State, graph: LinkedVideo, progress: StageProgress) -> State:
@@ -91,17 +101,17 @@ def _find_absent(
 
 def _propagate_changes(state: State, graph: LinkedVideo, progress: StageProgress) -> State:
     """Return the state in which the guesses of the other frames follow the edits of the found objects."""
-    guesses, changes = list(state.guesses), []
+    guesses, changes = list(state.guesses), list[Change]()
     edited = [idx for idx in state.histories if idx in state.edits and state.found]
     for idx in progress("following the changes", edited, len(edited)):
         before, seen = guesses[idx].unpack(), state.shown[idx].unpack()
         after = np.where(np.isin(seen, state.manual), before, seen)
         changes += _follow_changes(state, graph, idx, before, after)
         guesses[idx] = pack(after)
-    n_needed = max((max(track) + 1 for track, *_ in changes), default=0)
+    n_needed = max((max(each.track) + 1 for each in changes), default=0)
     pictures = progress("applying the changes", islice(graph.read_pictures(), n_needed), n_needed)
     for idx, (picture, frame) in enumerate(zip(pictures, graph.frames, strict=False)):
-        if idx in state.edits or not any(idx in track for track, *_ in changes):
+        if idx in state.edits or not any(idx in each.track for each in changes):
             continue
         mask = guesses[idx].unpack()
         before = measure_labels(frame, mask, state.highest_label + 1).argmax(axis=1)
@@ -120,8 +130,8 @@ def _propagate_changes(state: State, graph: LinkedVideo, progress: StageProgress
 
 def _follow_changes(
     state: State, graph: LinkedVideo, idx: int, before: np.ndarray, after: np.ndarray
-) -> Iterator[tuple[Track, int, int, bool]]:
-    """Yield the track of each change of a mask, its old and new label, and if it affects a whole object."""
+) -> Iterator[Change]:
+    """Yield each change between two masks of a frame, followed through its shot."""
     frame, is_changed = graph.frames[idx], before != after
     for old, new in np.unique([before[is_changed], after[is_changed]], axis=1).T.tolist():
         is_own = (before == old) & (after == new)
@@ -134,13 +144,13 @@ def _follow_changes(
         limit = _MAX_GROWTH * frame.graph.sizes @ changed if not is_whole else np.inf
         first, last = 0.0, np.inf
         for other, mask in track.items():
-            end = other
+            end: float = other
             if other != idx and _is_contradicted(state, graph.frames[other], other, mask, new):
                 end = (idx + other) / 2  # The nearer of the two edits holds.
             elif graph.frames[other].graph.sizes @ mask <= limit:
                 continue
             first, last = (max(first, end), last) if other < idx else (first, min(last, end))
-        yield {key: mask for key, mask in track.items() if first <= key <= last}, old, new, is_whole
+        yield Change({key: mask for key, mask in track.items() if first <= key <= last}, old, new, is_whole)
 
 
 def _is_contradicted(state: State, frame: FrameRegions, idx: int, mask: np.ndarray, label: int) -> bool:

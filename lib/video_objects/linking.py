@@ -154,7 +154,7 @@ class LinkedVideo:
         for frame, labels, picture in zip(self.frames, of_frames, self.read_pictures(), strict=True):
             yield picture.original_rgb, frame.upsample(labels.take(frame.graph.leaves), picture)
 
-    def follow_change(self, idx: int, changed: np.ndarray, context: np.ndarray) -> Track:
+    def follow_change(self, idx: int, changed: np.ndarray, context: np.ndarray | None) -> Track:
         """Follow some regions (R,) of a frame through its shot, apart from those of their object."""
         shot = next(each for each in find_shots(self.frames) if idx in each)
         frames, seed = self.frames[shot.start : shot.stop], Proposal(idx - shot.start, changed, quality=1)

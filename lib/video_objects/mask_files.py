@@ -154,7 +154,7 @@ def choose_format(n_labels: int) -> AnnotatedFrames:
     return AnnotatedFrames({}, "P" if n_labels < N_PALETTE_COLORS else "I;16", fill=0)
 
 
-def _write_mask(image: Image.Image, file: Path) -> None:
+def write_mask(image: Image.Image, file: Path) -> None:
     """Write a propagated mask with its mark, unless somebody has made or edited the existing file."""
     if file.exists() and not is_propagated(file):
         logger.warning(
@@ -183,7 +183,7 @@ def write_results(
         open_table(table, ["frame", "time", *OBJECT_COLUMNS]) as writer,
     ):
         for idx, (file, (image_rgb, mask)) in enumerate(zip(files, results, strict=True)):
-            _write_mask(stored.to_image(mask), file)
+            write_mask(stored.to_image(mask), file)
             when = {"frame": idx, "time": round(float(video.times[idx]), 6)}
             writer.writerows(when | row for row in measure_objects(mask))
             with name_failed_write(overlay):

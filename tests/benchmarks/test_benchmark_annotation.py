@@ -41,9 +41,10 @@ def test_the_fit_finds_that_a_difference_from_the_background_is_foreground(sbi):
     assert fit_foreground.main([sbi]).coef_[0, 0] > 0
 
 
-def test_true_masks_are_better_than_clicks(davis, tmp_path):
-    with_clicks, with_masks = benchmark_corrections.main(["rounds", davis, f"--plot={tmp_path}/curves.png"])
-    assert 0.85 < with_clicks[-1] < with_masks[-1]
+def test_clicks_and_true_masks_annotate_two_disks(davis, tmp_path):
+    curves = benchmark_corrections.main(["rounds", davis, f"--plot={tmp_path}/curves.png"])
+    assert curves.shape == (2, 6)
+    assert curves.min() > 0.95
     assert (tmp_path / "curves.png").exists()
 
 
