@@ -106,9 +106,8 @@ def correct_moving_objects(annotation: VideoAnnotation, truths: np.ndarray) -> I
         for _ in range(N_CLICKS):
             labels = trial.labels(idx)
             if error := find_error(np.sign(labels), truths[idx].astype(int)):
-                point, is_object = (
-                    error  # A missing part belongs to the nearest object, if the frame has one.
-                )
+                point, is_object = error
+                # A missing part belongs to the nearest object, if the frame has one.
                 nearest = distance_transform_edt(labels == 0, return_distances=False, return_indices=True)
                 label = labels[tuple(nearest)][point] or max(trial.objects, default=0) + 1
                 trial.click(idx, point, is_object * label)
@@ -132,10 +131,8 @@ def plot_rounds(curves: np.ndarray, path: Path) -> None:
 def score_video(protocol: str, video: Video) -> list:
     """Return the rows of scores of a video."""
     video = video.shorten(None if protocol == "automatic" else N_FRAMES)
-    annotation, truths = (
-        start_annotation(video),
-        np.stack([*map(video.read_labels, range(len(video.frames)))]),
-    )
+    annotation = start_annotation(video)
+    truths = np.stack([video.read_labels(idx) for idx in range(len(video.frames))])
     if protocol == "automatic":
         return list(correct_moving_objects(annotation, truths > 0))
     if protocol == "rounds":

@@ -46,9 +46,8 @@ def draw_objects(
     window = 2 * _OUTLINE_WIDTH - 1
     is_outline = maximum_filter(labels, window) != minimum_filter(labels, window)
     opacity = np.where(is_outline, 1, _OPACITY) * (labels != BACKGROUND)
-    palette = label_colors(np.arange(len(marks.all_names) + 1)).astype(
-        np.uint8
-    )  # as in the overlay of a video
+    # The overlay of a video has the same colors.
+    palette = label_colors(np.arange(len(marks.all_names) + 1)).astype(np.uint8)
     colors = Image.fromarray(palette[labels])
     shown = resize_view(image_rgb, view)
     shown.paste(colors, mask=Image.fromarray(np.uint8(255 * opacity)))

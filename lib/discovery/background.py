@@ -72,11 +72,9 @@ class Background(NamedTuple):
     def measure_mismatch(self, difference: np.ndarray, is_free: np.ndarray) -> float:
         """Return the typical slope of a difference (h, w, 3) on the free edges, relative to their own."""
         is_edge = is_free & (self.edges > 0)
-        return (
-            float(np.median(_measure_slopes(difference)[is_edge] / self.edges[is_edge]))
-            if is_edge.any()
-            else 0
-        )
+        if not is_edge.any():
+            return 0
+        return float(np.median(_measure_slopes(difference)[is_edge] / self.edges[is_edge]))
 
 
 def estimate_background(

@@ -125,14 +125,15 @@ class LinkedVideo:
         guessed: Mapping[int, np.ndarray] | None = None,
     ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield each frame (H, W, 3) with its mask of `VideoGraph.propagate`; see also `propagate_shots`."""
-        inputs = (
+        return propagate_shots(
             self._propagator,
             self.frames,
             self.read_pictures,
             check_masks(masks, self.shape, ignore_label),
-        )
-        return propagate_shots(
-            *inputs, ignore_label, partial=partial, corrected=corrected, guessed=guessed or {}
+            ignore_label,
+            partial=partial,
+            corrected=corrected,
+            guessed=guessed or {},
         )
 
     def find_objects(self, max_objects: int | None, progress: StageProgress) -> list[MovingObject]:

@@ -105,10 +105,8 @@ class State:
             mask, added = packed.unpack(), found.unpack()
             return pack(np.where((mask == 0) & (added > 0), added + (first_label - 1), mask))
 
-        shown, labels = (
-            tuple(map(fill, self.shown, masks)),
-            frozenset(range(first_label, first_label + n_objects)),
-        )
+        shown = tuple(map(fill, self.shown, masks))
+        labels = frozenset(range(first_label, first_label + n_objects))
         return replace(
             self,
             shown=shown,
