@@ -63,7 +63,6 @@ BASELINES = {  # by their option names, with their titles in the table
     "tuned-seeds": replace(TUNED_SEEDS, name="tuned SEEDS"),
     "fast-slic": replace(FAST_SLIC, name="tuned fast-slic"),
 }
-REFERENCES = {"slic": "time / SLIC", "contour": "time / `contour`"}  # column of the ratios to each method
 N_TIMED_IMAGES = 8  # of a dataset
 
 
@@ -101,7 +100,7 @@ def build_parser() -> cli.Parser:
     parser.add_argument(
         "--methods",
         nargs="+",
-        choices=[*DEFAULT_METHODS, "contour", "small", "seeds"],
+        choices=[*DEFAULT_METHODS, "seeds"],
         default=list(DEFAULT_METHODS),
         help="compare these methods",
     )
@@ -209,9 +208,8 @@ def format_table(
         if asa:
             row["ASA"] = f"{asa[name]:.4f}"
         row["seconds"] = f"{np.median(seconds[name]):#.3g}"
-        for reference, column in REFERENCES.items():
-            if reference in seconds:
-                row[column] = f"{np.median(np.divide(seconds[name], seconds[reference])):.2f}"
+        if "slic" in seconds:
+            row["time / SLIC"] = f"{np.median(np.divide(seconds[name], seconds['slic'])):.2f}"
         rows.append(row)
     header = list(rows[0])
     lines = [header, ["---"] + ["---:"] * (len(header) - 1), *(row.values() for row in rows)]

@@ -219,8 +219,8 @@ class _HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescrip
 class _OutputHandler(logging.StreamHandler):
     """Log to standard output, above progress bars; if that fails, end the program without a traceback.
 
-    Warnings and errors are marked as such. They stay on this stream, where programs expect them. Messages
-    name options in place of parameters, and a quiet run omits information.
+    Warnings and errors are marked as such. Messages name options instead of parameters, and a quiet run
+    omits information.
     """
 
     def emit(self, record: logging.LogRecord) -> None:

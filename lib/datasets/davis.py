@@ -91,7 +91,7 @@ class DAVISDataset(FileDataset):
         self.frame_shape = common_shape(self.image_files[0])
         if optflow_folder is not None:
             archives = find_archives(Path(optflow_folder), videos, optflow_method)
-            # Earlier versions resized frames of any height to this shape, and stored their flow in it.
+            # The frames follow flow that is stored at this size, whatever their own height is.
             if archives[0].frame_shape == _FRAME_SHAPE:
                 self.frame_shape = _FRAME_SHAPE
             cache = FrameCache()

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from lib.metrics.definitions import METRICS, Metric, by_name
+from lib.metrics.definitions import ALL_METRICS, Metric, by_name
 from lib.metrics.label_map import VOID, LabelMap, Pair
 
 _BACKGROUND = 0  # segment of the masks
@@ -70,7 +70,7 @@ class VideoMetrics:
             keys = [spixels.numbers[pair.spixel_idx], segments.numbers[pair.segment_idx]]
             self.pairs = _add_rows(self.pairs, [*keys, pair.n_shared], n_keys=2)
             for name, values in self.frame_scores.items():
-                values.append(METRICS[name].formula(pair))
+                values.append(ALL_METRICS[name].formula(pair))
         maps = np.stack([labels, gt_labels]).astype(np.int64)
         boundaries = np.stack([pair.spixels.two_sided, segments.two_sided])
         if len(self.n_spixels) > 1:  # pixels also differ from their place in the frame before
@@ -212,6 +212,8 @@ VIDEO_METRICS = by_name(
     Metric("ev3d", "EV3D", "3D explained variation", True, explained_variation_3d),
     Metric("tex", "TEX", "Temporal extent", True, temporal_extent),
     Metric("size_variation", "SV", "Size variation over time", False, size_variation),
-    METRICS["asa"]._replace(formula=lambda video: _mean(video.frame_scores["asa"])),
-    METRICS["boundary_recall"]._replace(formula=lambda video: _mean(video.frame_scores["boundary_recall"])),
+    ALL_METRICS["asa"]._replace(formula=lambda video: _mean(video.frame_scores["asa"])),
+    ALL_METRICS["boundary_recall"]._replace(
+        formula=lambda video: _mean(video.frame_scores["boundary_recall"])
+    ),
 )

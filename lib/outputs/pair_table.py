@@ -15,8 +15,7 @@ from lib.pairing.places import folder_of
 
 logger = logging.getLogger(__name__)
 
-# The table lies next to the preview of the ground truth, because programs rely on the top level of a run.
-PAIR_TABLE = "pictures/pairs.csv"
+PAIR_TABLE = "pictures/pairs.csv"  # next to the preview of the ground truth
 
 
 def write_pairs(datasets: Mapping[str, Any], folder: Path, *, are_splits: bool) -> None:

@@ -29,9 +29,7 @@ def average(labels: np.ndarray, n_labels: int, maps: Mapping[str, np.ndarray]) -
 def write_table(tables: Mapping[str, Table], path: Path) -> None:
     """Write the rows of each named image as CSV."""
     names = dict.fromkeys(name for table in tables.values() for name in table)
-    # Programs may read the other columns by their position, so the newer ones come last.
-    order = sorted(names, key=lambda name: (name == "touches_border", name.startswith("area_")))
-    with open_table(path, ["image", *order]) as writer:
+    with open_table(path, ["image", *names]) as writer:
         for image, table in tables.items():
             for values in zip(*table.values(), strict=True):
                 row = dict(zip(table, values, strict=True))

@@ -1,9 +1,9 @@
 """The input of an image as it was read or given, and its conversion for the networks.
 
 A pixel is valid unless it is nodata, NaN, fully transparent or outside the mask. Invalid pixels affect
-neither the scaling, nor the extra channels, nor any measurement. Two rules keep the labels that programs rely
-on. Transparent pixels, and the nodata of video frames, are segmented as white instead of getting the label
--1. The networks of a full-resolution model take the pixels outside a mask as context.
+neither the scaling, nor the extra channels, nor any measurement. There are two exceptions. Transparent
+pixels, and the nodata of video frames, are segmented as white instead of getting the label -1. The networks
+of a full-resolution model take the pixels outside a mask as context.
 """
 
 from collections.abc import Mapping, Sequence

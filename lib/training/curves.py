@@ -8,7 +8,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from lib.metrics.definitions import METRICS
+from lib.metrics.definitions import ALL_METRICS
 from lib.outputs.plots import save_figure
 
 _SHOWN_METRICS = "asa", "boundary_recall", "compactness"
@@ -38,7 +38,7 @@ def plot_training(log: Log, metric: str, verdict: Verdict | None = None) -> Figu
     # Without validation images, the score is only the step.
     scores = _read_curves([line for line in log if line.keys() > {"step", "score"}])
     training = _read_curves([line for line in log if "score" not in line], _N_POINTS)
-    score_title = f"{METRICS[metric].title}\n(selects the checkpoint)"
+    score_title = f"{ALL_METRICS[metric].title}\n(selects the checkpoint)"
     panels = {score_title: {"validation": scores["score"]}} if "score" in scores else {}
     panels |= _further_panels(training, scores, metric)
 
@@ -67,7 +67,7 @@ def _further_panels(training: Curves, scores: Curves, metric: str) -> dict[str, 
         keys = [key for key in scores if key.endswith(name)]
         by_set = {key.removesuffix(f"_{name}").replace("_", " "): scores[key] for key in keys}
         if name != metric or len(by_set) > 1:  # Otherwise, this panel would repeat the first.
-            panels[METRICS[name].title] = by_set
+            panels[ALL_METRICS[name].title] = by_set
     if "lr" in training:
         panels["Learning rate"] = {"schedule": training["lr"]}
     return {title: curves for title, curves in panels.items() if curves}

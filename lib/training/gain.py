@@ -9,7 +9,7 @@ import numpy as np
 from scipy.stats import t
 
 from lib.evaluation.tables import standard_error
-from lib.metrics.definitions import METRICS
+from lib.metrics.definitions import ALL_METRICS
 
 # The baselines, as the log names them: the initial checkpoint of fine-tuning or adapting, and the base model
 # of a composite without and with the extra channels.
@@ -81,7 +81,7 @@ def describe_gain(
     if gain.n_samples == 1:
         unit = re.sub(r"s\b", "", unit, count=1)  # as in "group of images"
     samples = f"{gain.n_samples} {'held-out' if is_held_out else 'validation'} {unit}"
-    difference = f"{gain} in {METRICS[metric].symbol} on {samples}"
+    difference = f"{gain} in {ALL_METRICS[metric].symbol} on {samples}"
     if gain.tolerance is not None:
         verb = "matches" if gain.is_match else "does not match"
         return f"the run {verb} {over}, fast: {difference}, where a match needs at least {-gain.tolerance:g}"

@@ -37,7 +37,7 @@ def find_contradiction(
     for name, value in ours.items():
         expected = stored.get(name, value)
         is_same_file = isinstance(value, Path) and value.resolve() == Path(str(expected)).resolve()
-        is_in_both = value is not None and str(expected) != "None"  # Some runs store None as text.
+        is_in_both = value is not None and str(expected) != "None"  # train_contours.py stores text.
         may_have_moved = name in MOVED_DATA and is_in_both
         if value != expected and not (name in free or is_same_file or may_have_moved):
             return name

@@ -4,7 +4,6 @@ import logging
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 from itertools import islice
 from typing import NamedTuple
 
@@ -18,18 +17,17 @@ from lib.runtime.defaults import HOLD_OUT_EVERY
 from lib.runtime.errors import RunError
 from lib.runtime.notices import hides_progress
 from lib.runtime.signals import stop_flag
-from lib.segmenter import Segmenter
 from lib.training.scenes.click_scenes import ClickData, SceneGenerator
 from lib.training.scenes.propagation_clips import ClipGenerator
+from lib.training.scenes.segmenters import FULL_RESOLUTION, WITHOUT_DETECTOR, load_segmenter
 from lib.video.tracks import count_overlaps
 from lib.video_objects.graph import VideoGraph
 
 logger = logging.getLogger(__name__)
 
-# These models segment a scene, with these probabilities. `contour` runs at full resolution, and `small` has
-# no boundary detector. Both are slow on large images.
-_MODELS = {"fast": 0.94, "contour": 0.03, "small": 0.03}
-_MODELS_OF_DRAWINGS = {"fast": 0.6, "contour": 0.3, "small": 0.1}
+# These models segment a scene, with these probabilities. The two variants are slow on large images.
+_MODELS = {"fast": 0.94, FULL_RESOLUTION: 0.03, WITHOUT_DETECTOR: 0.03}
+_MODELS_OF_DRAWINGS = {"fast": 0.6, FULL_RESOLUTION: 0.3, WITHOUT_DETECTOR: 0.1}
 _MODELS_WITH_FLOW = {"fast_flow": 0.92, "fast": 0.08}
 _COUNTS, _DEPTH_WEIGHTS = (50, 60, 100, 100, 200, 200, 200, 200, 200, 400), (1, 2, 3)
 # After this many scenes, the masks of a clip are propagated. Skipping frames causes larger errors.
@@ -37,8 +35,6 @@ _SCENES_PER_CLIP, _CLIP_STEP = 48, 2
 _MIN_RECALL = 0.5  # An object is used if its own regions hold this fraction of it.
 # In these kinds of scenes, the background is one area, and the user wants it with these probabilities.
 _BACKGROUNDS = {"studio": 0.5, "scenery": 0.5, "shapes": 0.12, "exact flow": 0.08, "depth": 0.05}
-
-_load_segmenter = cache(Segmenter.from_checkpoint)
 
 
 class ClickExample(NamedTuple):
@@ -106,7 +102,7 @@ def _generate_scenes(
     while True:
         frames, labels, _ = clips.make_clip()
         indices = range(1, len(frames) - 1, _CLIP_STEP)
-        graph = VideoGraph(_load_segmenter("fast_flow"), [frames[idx] for idx in indices], single_shot=True)
+        graph = VideoGraph(load_segmenter("fast_flow"), [frames[idx] for idx in indices], single_shot=True)
         with _without_warnings():
             forward, backward = (graph.propagate({end: labels[indices[end]]}) for end in (0, len(graph) - 1))
         middle = len(indices) // 2  # Each frame takes the result from the more distant end.
@@ -129,7 +125,7 @@ def _segment(scene: SegmentedImage, rng: np.random.Generator) -> ClickRegions:
         models, weight = {"fast": 1.0}, float(rng.choice(_DEPTH_WEIGHTS))
     else:
         models = _MODELS_OF_DRAWINGS if scene.name in ("shapes", "collage") else _MODELS
-    segmenter = _load_segmenter(str(rng.choice(list(models), p=list(models.values()))), extra_weight=weight)
+    segmenter = load_segmenter(str(rng.choice(list(models), p=list(models.values()))), extra_weight=weight)
     hierarchy = segmenter(scene.image_rgb, rng.choice(_COUNTS), **inputs).hierarchy
     regions = describe_regions(hierarchy.graph, hierarchy.image_rgb)
     return regions._replace(leaves=regions.leaves.astype(np.min_scalar_type(-len(regions.sizes))))

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Iterator, Sequence
-from functools import cache
 from itertools import pairwise
 from typing import NamedTuple, Self
 
@@ -17,8 +16,8 @@ from lib.propagation.masks import measure_labels
 from lib.propagation.propagator import Propagator
 from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.notices import hides_progress
-from lib.segmenter import Segmenter
 from lib.training.scenes.propagation_clips import ClipGenerator
+from lib.training.scenes.segmenters import WITHOUT_DETECTOR, load_segmenter
 from lib.video.frames import FrameFiles
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_video
@@ -26,8 +25,8 @@ from lib.video_objects.linking import LinkedVideo, default_flow
 
 logger = logging.getLogger(__name__)
 
-# The clips take turns among these models. `fast` has no embedding, and `small` no boundary detector either.
-_MODELS = (*7 * ["fast_flow"], *3 * ["fast"], *4 * ["fast_flow"], "small")
+# The clips take turns among these models. Only `fast_flow` has an embedding.
+_MODELS = (*7 * ["fast_flow"], *3 * ["fast"], *4 * ["fast_flow"], WITHOUT_DETECTOR)
 
 # A sweep annotates one of these fractions of the objects, and of the segments of a still image.
 _OBJECT_FRACTIONS, _SEGMENT_FRACTIONS = (0.6, 0.6, 1, 1, 1), (0, 0.3, 1)
@@ -82,7 +81,8 @@ def build_examples(videos: FileDataset, stills: FileDataset, n_clips: int, name:
 
 def _build_example(videos: FileDataset, stills: FileDataset, idx: int) -> ClipExample:
     clip = ClipGenerator(videos, stills, seed=idx).make_clip()
-    segmenter, unprojected = _load_segmenter(_MODELS[idx % len(_MODELS)]), Propagator()
+    segmenter = load_segmenter(_MODELS[idx % len(_MODELS)], device="cpu")
+    unprojected = Propagator()
     # The projection is trained, so the graph keeps its input.
     unprojected.add_module("project", nn.Identity())
     linked = LinkedVideo(
@@ -145,8 +145,3 @@ def vary_features(example: ClipExample, rng: np.random.Generator) -> ClipExample
             embedding = torch.zeros_like(embedding)
         frames.append(frame._replace(context=context, color=color, embedding=embedding))
     return example._replace(frames=frames)
-
-
-@cache
-def _load_segmenter(name: str) -> Segmenter:
-    return Segmenter.from_checkpoint(name, device="cpu")

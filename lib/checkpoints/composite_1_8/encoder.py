@@ -4,19 +4,18 @@ Gates scale the outputs of both networks: the reliability of the descriptors, an
 of the boundary network. Stored checkpoints depend on them.
 """
 
-import sys
 from collections.abc import Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from lib.checkpoints.composite_1_8.rank_descriptors import NetworkInput, describe_ranks
 from lib.encoding.descriptors import Cues
 from lib.encoding.encoder import Described, Encoder, PixelMaps, collect_maps, fit_given_features
 from lib.encoding.guidance import Guidance, choose_cell_size, describe_channels
-from lib.encoding.motion import CameraFit, Motion, describe_flow
+from lib.encoding.motion import Motion, describe_flow
 from lib.encoding.strips import split_for_features
-from lib.legacy_stages.rank_descriptors import NetworkInput, describe_ranks
 from lib.networks.layers import append_features
 from lib.plan import Plan
 from lib.preprocessing.image import Picture, as_batch
@@ -26,15 +25,12 @@ from lib.runtime.errors import InputError
 from model import ModelInputs
 
 # On parallax and on camouflaged objects, the boundary network of a flow model is not confident. This power of
-# its confidence, relative to `PipelineSettings.full_confidence`, then all but removes what it has learned.
+# its confidence, relative to `full_confidence`, then all but removes what it has learned.
 _CONFIDENCE_POWER = 8
-
-# These composites were trained on flow from which a plain L1 fit had removed the camera's motion.
-TRAINED_FIT = CameraFit(border_weight=0.0, curvature_penalty=0.0, n_l1_fits=sys.maxsize)
 
 
 class GatedEncoder(Encoder):
-    """The encoder of `lib.checkpoints.legacy.composite.CompositeSSNModel`."""
+    """The encoder of a `GatedCompositeModel`."""
 
     def describe(self, pictures: Sequence[Picture], plan: Plan) -> list[list[Described]]:
         return [[image] for group in super().describe(pictures, plan) for image in group]
@@ -87,7 +83,7 @@ class GatedEncoder(Encoder):
     def _describe_own(self, small: Picture, factor: int) -> tuple[NetworkInput, Motion | None]:
         """Describe the channels that the model was trained on. Flow also has a `Motion`."""
         if self.model.inputs.is_flow and small.flow is not None:
-            motion = describe_flow(small.flow, TRAINED_FIT)
+            motion = describe_flow(small.flow)
             return describe_motion(motion, small.shape), motion
         assert small.extra is not None
         is_halved = min(factor, self.model.pipeline.downsampling) > 1
@@ -100,7 +96,7 @@ class GatedEncoder(Encoder):
 
         The less confident a flow model is, the more it falls back on the training-free `speed`.
         """
-        settings, network = self.model.pipeline, self.model.extra_contours
+        model, network = self.model, self.model.extra_contours
         inputs = as_batch(contour_network_input(described, image_rgb, rgb_contours))
         with self.stopwatch.stage("contours", on_device=True), network_inference(self.device):
             logits = network(to_device(inputs, self.device).to(next(network.parameters()).dtype))
@@ -109,15 +105,15 @@ class GatedEncoder(Encoder):
             raise InputError("the boundary network gives NaN; check its weights and the extra channels")
         boundaries = outputs[..., 0]
         if speed is None:
-            edges = settings.learned_channel_weight * boundaries
+            edges = model.learned_channel_weight * boundaries
             return Cues(None, None, edges, described.factor), described.reliability
 
         squares = np.square(boundaries)  # narrows the band, which a limit alone would turn into a plateau
-        confidence = float(squares.sum() / (boundaries.sum() + 1e-9)) / settings.full_confidence
+        confidence = float(squares.sum() / (boundaries.sum() + 1e-9)) / model.full_confidence
         confidence = min(1, confidence) ** _CONFIDENCE_POWER
         trust = described.reliability * confidence
-        edges = trust * settings.learned_flow_weight * squares + (1 - confidence) * speed.edges
-        foreground = trust * settings.foreground_weight * outputs[..., 1:] if outputs.shape[2] > 1 else None
+        edges = trust * model.learned_flow_weight * squares + (1 - confidence) * speed.edges
+        foreground = trust * model.foreground_weight * outputs[..., 1:] if outputs.shape[2] > 1 else None
         return Cues(None, foreground, edges, described.factor), trust
 
 

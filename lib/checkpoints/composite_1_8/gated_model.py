@@ -5,10 +5,15 @@ from dataclasses import dataclass
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.checkpoints.legacy.boundary_network import ExtraContourNetwork
+from lib.checkpoints.composite_1_8.boundary_network import ExtraContourNetwork
+from lib.checkpoints.composite_1_8.encoder import GatedEncoder
+from lib.checkpoints.migrations import GATED_COMPOSITE
+from lib.full_resolution import FragmentClustering
 from lib.networks.layers import resize_like
 from lib.preprocessing.network_input import Window
-from model import CompositeSSNModel as ReferenceComposite, FeatureExtractor, ModelInputs
+from lib.runtime.errors import InputError
+from lib.stages import StageClasses, select_stages
+from model import CompositeSSNModel, FeatureExtractor, ModelInputs
 
 _N_HIDDEN, _STRIDE = 16, 4  # of the second feature network
 
@@ -22,8 +27,8 @@ class StridedExtractor(FeatureExtractor):
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class CompositeSSNModel(ReferenceComposite):
-    """A composite whose two networks take unit-free descriptors. Programs rely on the name of this class.
+class GatedCompositeModel(CompositeSSNModel):
+    """A composite whose two networks take unit-free descriptors, and whose outputs are scaled by gates.
 
     Parameters
     ----------
@@ -31,16 +36,30 @@ class CompositeSSNModel(ReferenceComposite):
         Number of descriptors that the boundary network takes.
     with_foreground : bool
         Whether that network also predicts the foreground, which is every label but 0 in training.
+    learned_channel_weight, learned_flow_weight, foreground_weight : float
+        Weights of the outputs of the boundary network.
+    full_confidence : float
+        The outputs for flow count fully if the mean probability on the predicted boundaries reaches this.
     """
 
     n_descriptors: int
     with_foreground: bool = False
+    learned_channel_weight: float = 4.0
+    learned_flow_weight: float = 5.0
+    foreground_weight: float = 50.0
+    full_confidence: float = 0.72
 
-    stored_name = "composite_1_8"
+    stored_name = GATED_COMPOSITE
 
     @property
     def inputs(self) -> ModelInputs:
         return super().inputs._replace(is_described=True)
+
+    def check_trainable(self) -> None:
+        raise InputError(
+            "a composite of version 1.8 or 1.9 still segments, but it cannot be trained, resumed or used as "
+            "a layer; train a new composite, or start from fast_flow"
+        )
 
     def _add_extra_networks(self) -> None:
         self.extra_contours = ExtraContourNetwork(self.n_descriptors, with_foreground=self.with_foreground)
@@ -51,3 +70,9 @@ class CompositeSSNModel(ReferenceComposite):
             padding_mode=self.padding_mode,
             resizes_last=self.resizes_last,
         )
+
+
+@select_stages.register
+def _select_gated_stages(model: GatedCompositeModel) -> StageClasses:
+    stages = select_stages.dispatch(CompositeSSNModel)(model)
+    return stages._replace(encoder=GatedEncoder, clustering=FragmentClustering)

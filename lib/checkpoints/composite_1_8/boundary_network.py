@@ -12,8 +12,8 @@ class ExtraContourNetwork(nn.Module):
     """Predict object boundaries from extra channels, with a small U-Net [1]_.
 
     It takes `n_descriptors` unit-free descriptors, the RGB boundary map and the colors on a coarse grid; see
-    `lib.legacy_stages.encoder.contour_network_input`. Before training, it finds no boundaries. If it is built
-    `with_foreground`, it also predicts which side of a boundary belongs to a moving object.
+    `encoder.contour_network_input`. If it is built `with_foreground`, it also predicts which side of a
+    boundary belongs to a moving object.
 
     References
     ----------
@@ -22,7 +22,6 @@ class ExtraContourNetwork(nn.Module):
 
     N_STAGE_CHANNELS = (16, 24, 32, 48, 64)  # each stage halves the resolution
     N_IMAGE_CHANNELS = 4  # RGB boundary map, red, green, blue
-    INITIAL_LOGIT = -7.0
 
     def __init__(self, n_descriptors: int, *, with_foreground: bool = False) -> None:
         super().__init__()
@@ -33,7 +32,6 @@ class ExtraContourNetwork(nn.Module):
         self.lateral = nn.ModuleList(nn.Conv2d(coarse, fine, 1) for fine, coarse in reversed(widths))
         self.up = nn.ModuleList(ConvBlock(fine, fine) for fine, _ in reversed(widths))
         self.output_conv = nn.Conv2d(first, 2 if with_foreground else 1, 1)
-        nn.init.constant_(self.output_conv.bias[:1], self.INITIAL_LOGIT)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (B, n_descriptors + 4, h, w) to boundary and foreground logits, (B, 1 or 2, h, w)."""

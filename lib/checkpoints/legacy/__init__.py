@@ -1,1 +1,0 @@
-"""The models that only checkpoints of earlier versions hold."""

@@ -1,1 +1,0 @@
-"""The stages of the pipeline that only checkpoints of earlier versions run."""

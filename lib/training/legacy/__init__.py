@@ -1,1 +1,0 @@
-"""What only the training runs of earlier versions need to resume."""
