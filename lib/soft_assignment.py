@@ -10,8 +10,7 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from lib.cell_grid import CellGrid
-from lib.preprocessing.image import describe_argument
-from lib.runtime.device import full_precision
+from lib.runtime.device import describe_argument, full_precision
 from lib.runtime.errors import InputError
 
 _EPSILON = 1e-16  # gives a superpixel without pixels a mean of 0 instead of NaN

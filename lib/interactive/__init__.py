@@ -5,4 +5,10 @@
 """
 
 from lib.interactive.cues import Click
-from lib.interactive.selector import ClickedImage, ObjectSelector, create_selector, select_object
+from lib.interactive.selector import (
+    ClickedImage,
+    ObjectSelector,
+    create_selector,
+    prepare_clicks,
+    select_object,
+)

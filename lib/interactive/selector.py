@@ -4,10 +4,12 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from numpy.typing import ArrayLike
 
+from lib.hierarchy import Hierarchy
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import ClickEncoding, ClickNetwork, load_click_network
 from lib.interactive.regions import ClickRegions, describe_regions
@@ -63,6 +65,14 @@ class ClickedImage:
         distances = [self._distances[click.point] for click in clicks]
         inputs = cues.describe_clicks(clicks, distances, mask, cues.regions.coverage(initial))
         return network(encoding, inputs[None])[-1, 0].numpy()
+
+
+_CLICKED_IMAGES: WeakKeyDictionary[Hierarchy, ClickedImage] = WeakKeyDictionary()
+
+
+def prepare_clicks(hierarchy: Hierarchy) -> ClickedImage:
+    """Return the image of a hierarchy for interactive segmentation. All levels and objects share it."""
+    return _CLICKED_IMAGES.setdefault(hierarchy, ClickedImage(hierarchy.graph, hierarchy.image_rgb))
 
 
 class ObjectSelector:

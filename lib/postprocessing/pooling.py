@@ -15,7 +15,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from lib.postprocessing.layouts import check_channels_first
-from lib.preprocessing.image import Array, describe_argument
+from lib.preprocessing.image import Array
+from lib.runtime.device import describe_argument
 from lib.runtime.errors import InputError
 
 _NO_CLASS = -100  # The classification losses of PyTorch ignore this target by default.

@@ -244,3 +244,10 @@ class Stopwatch:
         total = sum(self.seconds.values())
         shares = [f"{name} {100 * part / total:.0f} % ({part:.2f} s)" for name, part in self.seconds.items()]
         return ", ".join(shares)
+
+
+def describe_argument(values: object) -> str:
+    """Describe a rejected argument for an error message."""
+    if isinstance(values, Tensor):
+        return f"{values.dtype} of shape {tuple(values.shape)}"
+    return type(values).__name__
