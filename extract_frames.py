@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from lib.files.videos import Video
-    from lib.preprocessing.raw_image import RawImage
+    from lib.pipeline.preprocessing.raw_image import RawImage
 
 logger = logging.getLogger(__name__)
 

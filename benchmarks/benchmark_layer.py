@@ -31,8 +31,8 @@ from lib import cli
 from lib.cli.types import existing_dir
 from lib.datasets.davis import DAVISDataset, find_davis
 from lib.layer import SuperpixelLayer
-from lib.postprocessing.pooling import pool, unpool
-from lib.preprocessing.image import as_batch
+from lib.pipeline.preprocessing.image import as_batch
+from lib.pipeline.regions.pooling import pool, unpool
 from lib.runtime.errors import InputError, need
 from lib.runtime.threads import one_thread
 from lib.segmenter import Segmenter

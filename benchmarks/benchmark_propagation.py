@@ -30,11 +30,11 @@ from scipy.spatial import KDTree
 from benchmarks.convert_videos import READERS, VOID_LABEL, Video, read_videos
 from benchmarks.whole_videos import connect, track
 from lib.cli.types import existing_dir, positive_int
-from lib.discovery.motion import measure_motion
 from lib.files.images import read_image
 from lib.networks.detector import ContourNetwork
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.runtime.memory import keep_freed_memory
+from lib.video.discovery.motion import measure_motion
 from lib.video.tracks import count_overlaps
 from ssn_superpixels import VideoGraph
 

@@ -44,10 +44,10 @@ from benchmarks.whole_videos import connect
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.base import SegmentedImage
-from lib.encoding.motion import remove_camera_motion
 from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
+from lib.pipeline.encoding.motion import remove_camera_motion
 from ssn_superpixels import InputError, Segmenter, Superpixels, VideoGraph
 
 FLOW_MODEL = "fast_flow"

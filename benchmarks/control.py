@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from lib.plan import Plan, Planner
+from lib.pipeline.plan import Plan, Planner
 from lib.segmenter import Segmenter, _Stages
 
 

@@ -18,13 +18,13 @@ from benchmarks.benchmark_fixed_cameras import read_fixed_cameras
 from benchmarks.convert_videos import Video
 from benchmarks.whole_videos import connect
 from lib.cli.types import existing_dir
-from lib.discovery.background import describe_regions
-from lib.discovery.fixed_camera import compare_with_background
-from lib.discovery.motion import measure_motion
-from lib.discovery.objects import search_shot
-from lib.discovery.tracks import label_regions
-from lib.propagation.masks import measure_labels
-from lib.propagation.propagator import load_propagator
+from lib.video.discovery.background import describe_regions
+from lib.video.discovery.fixed_camera import compare_with_background
+from lib.video.discovery.motion import measure_motion
+from lib.video.discovery.objects import search_shot
+from lib.video.discovery.tracks import label_regions
+from lib.video.propagation.masks import measure_labels
+from lib.video.propagation.propagator import load_propagator
 from lib.video.regions import FrameRegions
 
 N_FRAMES = 30  # of each video

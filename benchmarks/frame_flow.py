@@ -8,7 +8,7 @@ from lib.checkpoints.weights import load_model
 from lib.files.videos import read_frame
 from lib.optflow.settings import FlowSettings, choose_flow_settings
 from lib.optflow.window import FrameWindow
-from lib.preprocessing.flow import FrameFlow
+from lib.pipeline.preprocessing.flow import FrameFlow
 
 
 def estimate_frame_flow(

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from demo.annotation import PageAnnotation
     from demo.settings import Settings
-    from lib.video_objects.source import VideoSource
-    from lib.video_objects.state import State
+    from lib.video.annotation.source import VideoSource
+    from lib.video.annotation.state import State
 
 Clicks = tuple[Click, ...]  # as `Marks.numbered_clicks`
 Report = Callable[[str, int, int], None]  # It takes a stage, and the numbers of finished and of all frames.
@@ -73,7 +73,7 @@ class AnnotatedVideo:
 
     def __init__(self, upload: str, folder: Path, max_megapixels: float, segment: RecentSuperpixels) -> None:
         from demo.annotation import PageAnnotation
-        from lib.video_objects.state import State
+        from lib.video.annotation.state import State
 
         self.upload, self.is_cancelled = upload, False
         self.found: list[Click] = []
@@ -165,7 +165,7 @@ class AnnotatedVideo:
 
     def find_objects(self, marks: Marks, settings: Settings, device: Any, report: Report) -> list[Click]:
         """Return an automatic click for each moving object that the objects of the marks do not cover."""
-        from lib.discovery.motion import check_motion_channels
+        from lib.video.discovery.motion import check_motion_channels
 
         check_motion_channels(lib.load_model(settings.weights).model.n_motion_features)
         if self.annotation(marks).objects and not self.is_propagated(marks, settings.weights):
@@ -178,7 +178,7 @@ class AnnotatedVideo:
 
     def _load_model(self, marks: Marks, weights: str, device: Any) -> PageAnnotation:
         """Return the annotation with the model of a checkpoint. The graph of the last one is kept."""
-        from lib.video_objects.source import VideoSource
+        from lib.video.annotation.source import VideoSource
 
         source, result = self._source, self.find_result(marks)  # Another thread may call `free_memory`.
         if source is None or source[0] != weights:

@@ -7,9 +7,9 @@ import numpy as np
 
 from demo.clicks import DELETE, MERGE, Click, FoundObjects
 from demo.objects import Segment, apply_last_click
-from lib.video_objects.annotation import Progress, VideoAnnotation
-from lib.video_objects.source import VideoSource
-from lib.video_objects.state import State, pack
+from lib.video.annotation.source import VideoSource
+from lib.video.annotation.state import State, pack
+from lib.video.annotation.video_annotation import Progress, VideoAnnotation
 
 
 class PageAnnotation(VideoAnnotation):

@@ -15,11 +15,11 @@ from matplotlib.patches import Patch, Rectangle
 from matplotlib.transforms import Bbox
 
 from lib.cli.options import REPO_ROOT
-from lib.encoding.motion import describe_flow
-from lib.encoding.warping import warping_errors
 from lib.files.images import read_image
 from lib.networks.fusion import N_FLOW_DESCRIPTORS, N_WARPING_DESCRIPTORS, FusionNetwork
 from lib.outputs.drawing import draw_boundaries, draw_flow
+from lib.pipeline.encoding.motion import describe_flow
+from lib.pipeline.encoding.warping import warping_errors
 from model import FusionSSNModel
 from ssn_superpixels import Segmenter
 

@@ -100,7 +100,7 @@ def make_rims() -> None:
     image = gaussian_filter(image, (1.5, 1.5, 0)) + rng.normal(0, 1.5, image.shape)
     image_rgb = image.astype(np.uint8)
     segmenter, n_spixels, panels = Segmenter.from_checkpoint(DEFAULT_BASE_WEIGHTS), 250, {}
-    with mock.patch("lib.oversegmentation.dissolve_rims", lambda graph, *_: graph):
+    with mock.patch("lib.pipeline.oversegmentation.clustering.dissolve_rims", lambda graph, *_: graph):
         panels["With rims"] = _with_boundaries(image_rgb, segmenter(image_rgb, n_spixels).labels)
     panels["Rims dissolved"] = _with_boundaries(image_rgb, segmenter(image_rgb, n_spixels).labels)
     _save(_named_row(panels), "rims.jpg")

@@ -17,8 +17,8 @@ from lib import cli
 from lib.datasets.davis import read_split
 from lib.files.gdal import import_rasterio
 from lib.files.images import accept_image
-from lib.pairing.sequences import list_in_order
-from lib.preprocessing.scaling import show_image
+from lib.files.pairing.sequences import list_in_order
+from lib.pipeline.preprocessing.scaling import show_image
 from scenes import move_disks
 
 # (shape of an image, number of superpixels), with edge cases of the grid.

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from lib.annotations.label_maps import voc_colors
+from lib.files.ground_truth.label_maps import voc_colors
 
 FOLDER = Path("annotations")
 NAMES = ["", "red", "blue", "green"]

@@ -13,10 +13,10 @@ from scipy.ndimage import gaussian_filter
 from skimage import data
 
 from lib.cli import REPO_ROOT
-from lib.encoding.motion import describe_flow
 from lib.legacy_stages.rank_descriptors import describe_ranks
 from lib.metrics import score_label_maps
 from lib.optflow.archive import FlowArchive
+from lib.pipeline.encoding.motion import describe_flow
 from ssn_superpixels import Segmenter, Tracker, estimate_flow
 
 TOLERANCE = 0.004

@@ -5,7 +5,7 @@ from functools import cache
 import numpy as np
 import pytest
 
-from lib.encoding import strips
+from lib.pipeline.encoding import strips
 from ssn_superpixels import Segmenter
 
 load = cache(Segmenter.from_checkpoint)

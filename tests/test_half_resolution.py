@@ -9,10 +9,10 @@ from hypothesis import given, settings, strategies as st
 from scipy.ndimage import binary_erosion
 from skimage.data import coffee
 
-from lib.postprocessing.connectivity import find_components
-from lib.postprocessing.doubling import Doubling
-from lib.preprocessing.image import Picture
-from lib.preprocessing.resampling import average_blocks
+from lib.pipeline.merging.doubling import Doubling
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.preprocessing.resampling import average_blocks
+from lib.pipeline.regions.connectivity import find_components
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.pipeline_settings import HALF_RESOLUTION, IGNORED_SETTINGS, PipelineSettings
 from ssn_superpixels import Segmenter, load_model, shipped_weights, superpixels
@@ -165,8 +165,8 @@ def test_features_have_the_size_of_the_image(segmenter, regions):
 
 def test_tiles_give_the_features_of_the_whole_image(segmenter, monkeypatch):
     expected = segmenter.features(IMAGE, 2000)
-    monkeypatch.setattr("lib.encoding.strips.WHOLE_PIXELS", 100)
-    monkeypatch.setattr("lib.encoding.strips._STRIP_PIXELS", 100)
+    monkeypatch.setattr("lib.pipeline.encoding.strips.WHOLE_PIXELS", 100)
+    monkeypatch.setattr("lib.pipeline.encoding.strips._STRIP_PIXELS", 100)
     torch.testing.assert_close(segmenter.features(IMAGE, 2000), expected, atol=1e-3, rtol=0)
 
 

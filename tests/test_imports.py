@@ -83,7 +83,7 @@ def find_cycle(graph):
 
 
 def test_imports_form_no_cycle(graph):
-    assert "lib.slic" in graph["lib.oversegmentation"]
+    assert "lib.slic" in graph["lib.pipeline.oversegmentation.clustering"]
     assert find_cycle(graph) == []
 
 
@@ -114,8 +114,8 @@ def test_imports_follow_the_map(graph):
         ("lib.slic", "def f():\n    from lib import training", "lib.training"),
         ("lib.slic", "import lib", "lib"),
         ("lib.slic", "import segment", "segment"),
-        ("lib.preprocessing", "if TYPE_CHECKING:\n    from model import SSNModel", "model"),
-        ("model", "from lib.encoding import Cues", "lib.encoding"),
+        ("lib.pipeline.preprocessing", "if TYPE_CHECKING:\n    from model import SSNModel", "model"),
+        ("model", "from lib.pipeline.encoding import Cues", "lib.pipeline.encoding"),
     ],
 )
 def test_a_backward_import_is_found(tmp_path, module, code, imported):

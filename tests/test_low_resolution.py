@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from skimage.data import coffee
 
-from lib import plan
-from lib.postprocessing.connectivity import find_components
-from lib.postprocessing.doubling import Doubling
-from lib.preprocessing.image import Picture
+from lib.pipeline import plan
+from lib.pipeline.merging.doubling import Doubling
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.regions.connectivity import find_components
 from ssn_superpixels import Segmenter
 
 IMAGE = coffee()[60:317, 150:451]  # 257x301

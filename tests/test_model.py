@@ -5,9 +5,9 @@ import torch
 import torch.nn.functional as F
 from skimage.color import rgb2lab
 
-from lib.encoding.strips import measure_overlap
+from lib.networks.inputs import InputScales, Window, model_input, pixel_positions, rgb_to_lab
 from lib.networks.layers import ConvBlock, without_position
-from lib.preprocessing.network_input import InputScales, Window, model_input, pixel_positions, rgb_to_lab
+from lib.pipeline.encoding.strips import measure_overlap
 from lib.runtime.defaults import PADDING_MODES
 from model import CompositeSSNModel, FeatureExtractor, SSNModel, SSNPix
 

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 import lib
+from lib.networks.inputs import InputScales
 from lib.outputs.export import _Features
-from lib.preprocessing.network_input import InputScales
 from lib.training import Recipe
 from lib.training.fusion_crops import FusionCrops
 from model import CompositeSSNModel, FusionSSNModel

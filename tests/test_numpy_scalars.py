@@ -6,7 +6,7 @@ import torch
 from skimage.data import astronaut
 
 from lib.checkpoints.weights import LoadedModel, save_checkpoint
-from lib.preprocessing.network_input import InputScales
+from lib.networks.inputs import InputScales
 from model import SSNModel
 from ssn_superpixels import Segmenter, load_model, slic
 

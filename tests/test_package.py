@@ -126,7 +126,7 @@ def editable(tmp_path_factory):
     program = "import hatchling.build; print(hatchling.build.build_editable('..'))"
     (wheel,) = run_in_new_interpreter(["-c", program], clone)
     zipfile.ZipFile(folder / wheel).extractall(site)
-    with (clone / "lib/postprocessing/merge_cost.py").open("a") as file:
+    with (clone / "lib/pipeline/merging/merge_cost.py").open("a") as file:
         file.write("print('edited')")
     return site
 

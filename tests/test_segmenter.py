@@ -15,7 +15,7 @@ from torch.backends import cudnn
 import lib.segmenter
 from helpers import full_disk, make_quadrants
 from lib.checkpoints.weights import read_checkpoint, save_checkpoint, shipped_weights
-from lib.preprocessing.network_input import InputScales
+from lib.networks.inputs import InputScales
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from model import CompositeSSNModel, SSNModel, SSNPix

@@ -10,7 +10,7 @@ from skimage.data import coffee
 
 from helpers import agreement
 from lib.checkpoints.weights import shipped_weights
-from lib.plan import choose_factor
+from lib.pipeline.plan import choose_factor
 from lib.segmenter import Segmenter
 
 IMAGE = coffee()[::4, ::4]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from lib.postprocessing.pooling import pool
+from lib.pipeline.regions.pooling import pool
 from lib.runtime.errors import InputError
 from lib.superpixels import Superpixels
 

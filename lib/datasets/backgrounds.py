@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from PIL import Image, UnidentifiedImageError
 
-from lib.annotations.label_maps import LabelMapFile, border_of
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.folder import FolderDataset
+from lib.files.ground_truth.label_maps import LabelMapFile, border_of
 from lib.files.images import lay_over, read_upright
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError

@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 from scipy.io import loadmat
 
-from lib.annotations.label_maps import cast_labels
 from lib.datasets.base import FileDataset, SegmentedImage
+from lib.files.ground_truth.label_maps import cast_labels
 from lib.files.images import read_image
+from lib.files.pairing.listing import list_visible
 from lib.files.reading import named_errors
-from lib.pairing.listing import list_visible
 from lib.runtime.errors import InputError
 
 # The possible parents of `images`, for each folder of the official download and for mirrors as the root.

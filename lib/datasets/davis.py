@@ -7,17 +7,17 @@ from pathlib import Path, PureWindowsPath
 import numpy as np
 from PIL import Image
 
-from lib.annotations.label_maps import cast_labels, read_label_map
 from lib.datasets.base import FileDataset, SegmentedImage
+from lib.files.ground_truth.label_maps import cast_labels, read_label_map
 from lib.files.images import read_image, read_image_shape, resize_image
+from lib.files.pairing.listing import list_folders, list_visible
+from lib.files.pairing.sequences import list_in_order
 from lib.files.text import read_lines
 from lib.files.videos import read_frame
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import FlowOfFrame
 from lib.optflow.window import FrameCache, FrameWindow
-from lib.pairing.listing import list_folders, list_visible
-from lib.pairing.sequences import list_in_order
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.notices import log_once

@@ -14,7 +14,7 @@ from skimage.segmentation import clear_border, find_boundaries
 
 from lib.datasets.base import FileDataset, SegmentedImage, check_image
 from lib.files.images import is_image, read_image_shape
-from lib.preprocessing.resampling import fill_holes
+from lib.pipeline.preprocessing.resampling import fill_holes
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag

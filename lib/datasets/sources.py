@@ -8,16 +8,16 @@ import numpy as np
 
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
 from lib.files.values import read_bands
-from lib.preprocessing.flow import FrameFlow
-from lib.preprocessing.holes import warn_of_holes
-from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.points import check_points
+from lib.pipeline.preprocessing.flow import FrameFlow
+from lib.pipeline.preprocessing.holes import warn_of_holes
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.points import check_points
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 
 if TYPE_CHECKING:
-    from lib.annotations.labels import Label
     from lib.datasets.channels import ChannelFiles
+    from lib.files.ground_truth.labels import Label
 
 
 class Sources(NamedTuple):

@@ -11,18 +11,18 @@ from typing import Any
 import numpy as np
 from scipy.ndimage import find_objects
 
-from lib.annotations.label_maps import read_label_map
 from lib.checkpoints.weights import file_sha256
 from lib.datasets.base import FileDataset, SegmentedImage, groups_of, printable_name
 from lib.evaluation.methods import Method, NetworkMethod, Setting
 from lib.evaluation.tables import RUN, Row, error_column, group, score_groups, standard_error, summarize
+from lib.files.ground_truth.label_maps import read_label_map
 from lib.files.images import lay_over
+from lib.files.pairing.kinds import IMAGE_WORDS
+from lib.files.pairing.listing import list_below
 from lib.files.reading import named_errors
 from lib.files.text import read_lines
 from lib.metrics.definitions import ALL_METRICS
-from lib.pairing.kinds import IMAGE_WORDS
-from lib.pairing.listing import list_below
-from lib.postprocessing.connectivity import find_components
+from lib.pipeline.regions.connectivity import find_components
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.notices import log_once
 

@@ -12,12 +12,12 @@ from PIL import ExifTags, Image
 from lib.files import jpeg2000, pillow, tiff
 from lib.files.gdal import IN_QGIS, Georeference, check_same_place, read_georeference
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
-from lib.preprocessing.contrast import measure_contrast
-from lib.preprocessing.image import Array, own_copy, to_channels_last
-from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.overshoot import ROUNDING, check_overshoot, measure_overshoot
-from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import ValueRange, check_value_range, show_image
+from lib.pipeline.preprocessing.contrast import measure_contrast
+from lib.pipeline.preprocessing.image import Array, own_copy, to_channels_last
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.overshoot import ROUNDING, check_overshoot, measure_overshoot
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.scaling import ValueRange, check_value_range, show_image
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.memory import check_memory

@@ -10,14 +10,14 @@ from threading import Lock
 
 import numpy as np
 
+from lib.files.pairing.kinds import VIDEO_SUFFIXES
+from lib.files.pairing.listing import NAME
+from lib.files.pairing.rule import find_nearest
 from lib.files.reading import is_tiff
 from lib.files.tiff_movies import count_frames, read_frames
 from lib.files.values import ARRAY_SUFFIXES, read_array, read_values, to_measurements
 from lib.files.videos import Video, open_video
-from lib.pairing.kinds import VIDEO_SUFFIXES
-from lib.pairing.listing import NAME
-from lib.pairing.rule import find_nearest
-from lib.preprocessing.scaling import show_image
+from lib.pipeline.preprocessing.scaling import show_image
 from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from lib.annotations.annotation_files import SUPERPIXEL
-from lib.annotations.labels import read_files
 from lib.files.atomic import atomic_path, locked
+from lib.files.ground_truth.annotation_files import SUPERPIXEL
+from lib.files.ground_truth.labels import read_files
 from lib.outputs.annotations import join_coco, split_coco
 from lib.runtime.errors import InputError
 

@@ -8,28 +8,33 @@ from functools import partial
 from itertools import accumulate
 from pathlib import Path
 
-from lib.annotations.label_maps import LabelMapFile
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.constraints import read_inside
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.atomic import atomic_path
+from lib.files.ground_truth.label_maps import LabelMapFile
 from lib.files.images import ImageReader, has_grid_of, read_image_shape
 from lib.files.tiff import has_windows
 from lib.inference.jobs import ImageJob
 from lib.inference.options import ImageOptions
+from lib.inference.tiles.grid import assemble, plan_tiles, shape_of, whole
+from lib.inference.tiles.scheduling import Scheduler, open_scheduler
+from lib.inference.tiles.tasks import measure_tiles, segment_tiles
+from lib.inference.tiles.writing import (
+    TiledResult,
+    write_tiled_labels,
+    write_tiled_overlay,
+    write_tiled_polygons,
+)
 from lib.outputs.annotations import check_cvat_count
 from lib.outputs.writing import MAX_PNG_LABEL, OutputFiles, write_outputs
-from lib.preprocessing.contrast import join_contrasts
+from lib.pipeline.preprocessing.contrast import join_contrasts
 from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import count_threads
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
-from lib.tiles.grid import assemble, plan_tiles, shape_of, whole
-from lib.tiles.scheduling import Scheduler, open_scheduler
-from lib.tiles.tasks import measure_tiles, segment_tiles
-from lib.tiles.writing import TiledResult, write_tiled_labels, write_tiled_overlay, write_tiled_polygons
 
 _TIFF_SUFFIXES = (".tif", ".tiff")
 _TILE_BYTES = 60  # per pixel of a tile with wide superpixels, which is downsampled

@@ -5,9 +5,9 @@ import math
 import numpy as np
 
 from lib.interactive.selector import ClickedImage, select_object
-from lib.postprocessing.connectivity import OUTSIDE
-from lib.postprocessing.region_graph import RegionGraph
-from lib.preprocessing.image import Picture
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.region_graph import RegionGraph
 
 _MAX_FOCUS = 0.1  # fraction of the image for one point; a larger focus would be spread too thinly
 

@@ -11,7 +11,7 @@ from skimage.segmentation import flood
 from lib.interactive.cues import Click
 from lib.interactive.rules import apply_click
 from lib.interactive.selector import ClickedImage
-from lib.postprocessing.connectivity import OUTSIDE
+from lib.pipeline.regions.connectivity import OUTSIDE
 
 Point = tuple[int, int]  # row and column
 

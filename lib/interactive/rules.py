@@ -14,7 +14,7 @@ from skimage.draw import disk
 
 from lib.interactive.cues import Click
 from lib.interactive.regions import ClickRegions
-from lib.postprocessing.connectivity import OUTSIDE
+from lib.pipeline.regions.connectivity import OUTSIDE
 
 # With flow, a click reaches across an occlusion of this width. Wider ones would join objects that move alike.
 _MAX_OCCLUSION = 0.15

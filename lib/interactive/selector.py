@@ -9,15 +9,15 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from numpy.typing import ArrayLike
 
-from lib.hierarchy import Hierarchy
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import ClickEncoding, ClickNetwork, load_click_network
 from lib.interactive.regions import ClickRegions, describe_regions
 from lib.interactive.rules import apply_click
-from lib.postprocessing.connectivity import OUTSIDE
-from lib.postprocessing.region_graph import RegionGraph
-from lib.preprocessing.image import Array, as_array
-from lib.preprocessing.points import check_points
+from lib.pipeline.merging.hierarchy import Hierarchy
+from lib.pipeline.preprocessing.image import Array, as_array
+from lib.pipeline.preprocessing.points import check_points
+from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError

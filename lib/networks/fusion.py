@@ -44,7 +44,7 @@ class FusionNetwork(nn.Module):
     Parameters
     ----------
     n_descriptors : int
-        Number of unit-free descriptors of the extra channels; see `lib.encoding.descriptors`.
+        Number of unit-free descriptors of the extra channels; see `lib.pipeline.encoding.descriptors`.
     n_base_features : int
         Number of learned features of the base model.
     n_features : int

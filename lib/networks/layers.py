@@ -7,10 +7,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.modules.module import _global_forward_hooks, _global_forward_pre_hooks
 
-from lib.preprocessing.network_input import Window
+from lib.networks.inputs import Window
 from lib.runtime.device import to_device, without_autocast
 
-N_BASE_CHANNELS = 5  # L, a, b, y, x: see lib/preprocessing/network_input.py
+N_BASE_CHANNELS = 5  # L, a, b, y, x: see lib/networks/inputs.py
 VECTOR_LENGTH = 8  # float32 numbers that a CPU with AVX2 computes at once
 
 # These weights of L, a, b, y and x were chosen on training images of BSDS500. Objects differ more reliably

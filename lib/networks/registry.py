@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 
 from lib.networks import discovered_modules
+from lib.networks.inputs import Window
 from lib.networks.layers import without_position
-from lib.preprocessing.network_input import Window
 from lib.runtime.errors import InputError
 from lib.runtime.importing import allow_short_imports
 from lib.runtime.notices import log_once

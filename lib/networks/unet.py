@@ -4,6 +4,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from lib.networks.inputs import Window
 from lib.networks.layers import (
     VECTOR_LENGTH,
     ConvBlock,
@@ -15,7 +16,6 @@ from lib.networks.layers import (
     without_position,
 )
 from lib.networks.registry import ARCHITECTURES
-from lib.preprocessing.network_input import Window
 
 
 class UNetExtractor(nn.Module):

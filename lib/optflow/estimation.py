@@ -12,10 +12,10 @@ from lib.files.images import accept_image
 from lib.optflow.consistency import stack_directions
 from lib.optflow.plain_floor import clear_plain_floor
 from lib.optflow.repeats import is_repeat
-from lib.preprocessing.contrast import join_contrasts, measure_contrast
-from lib.preprocessing.image import Array
-from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import ValueRange, show_image
+from lib.pipeline.preprocessing.contrast import join_contrasts, measure_contrast
+from lib.pipeline.preprocessing.image import Array
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.scaling import ValueRange, show_image
 from lib.runtime.errors import InputError, need, size_text
 from lib.runtime.pipeline_settings import PipelineSettings
 

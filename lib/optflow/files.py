@@ -14,15 +14,22 @@ from scipy.ndimage import distance_transform_edt
 
 from lib.files.atomic import real_path
 from lib.files.images import check_header
+from lib.files.pairing.kinds import FRAME_OR_EXTRA_WORD, words_of
+from lib.files.pairing.listing import list_folders, list_visible
+from lib.files.pairing.numbering import (
+    counter_of,
+    has_gaps,
+    in_order,
+    numbers_of,
+    original_names,
+    read_numbers,
+)
+from lib.files.pairing.sequences import FrameSequence, videos_of
 from lib.files.pillow import read_wide_colors
 from lib.files.reading import named_errors
 from lib.files.videos import Video
 from lib.optflow.consistency import invert_flow, zero_unknown
-from lib.pairing.kinds import FRAME_OR_EXTRA_WORD, words_of
-from lib.pairing.listing import list_folders, list_visible
-from lib.pairing.numbering import counter_of, has_gaps, in_order, numbers_of, original_names, read_numbers
-from lib.pairing.sequences import FrameSequence, videos_of
-from lib.preprocessing.flow import mark_unknown
+from lib.pipeline.preprocessing.flow import mark_unknown
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.notices import log_once
 

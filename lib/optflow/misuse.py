@@ -6,13 +6,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from lib.files.images import ImageReader
+from lib.files.pairing.places import fixed_folder, is_pattern, list_files
+from lib.files.pairing.sequences import videos_of
 from lib.files.videos import video_of_images
 from lib.optflow.archive import archive_name
 from lib.optflow.consistency import explains_frames
 from lib.optflow.files import has_flow_layout, read_flow_file
-from lib.pairing.places import fixed_folder, is_pattern, list_files
-from lib.pairing.sequences import videos_of
-from lib.preprocessing.resampling import fit_flow
+from lib.pipeline.preprocessing.resampling import fit_flow
 from lib.runtime.errors import InputError
 
 _FLOW_WORD = re.compile(r"(?<![a-z])(opt|optical)?flows?(?![a-z])", re.IGNORECASE)

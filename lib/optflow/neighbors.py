@@ -8,10 +8,10 @@ from lib.files.images import accept_image
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.window import FrameWindow
-from lib.preprocessing.flow import FrameFlow, check_flow
-from lib.preprocessing.image import Neighbors
-from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.flow import FrameFlow, check_flow
+from lib.pipeline.preprocessing.image import Neighbors
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.runtime.errors import InputError, size_text
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 import numpy as np
 from scipy.ndimage import label, maximum_filter, minimum_filter
 
-from lib.preprocessing.resampling import average_blocks
+from lib.pipeline.preprocessing.resampling import average_blocks
 
 _BLOCK = 4  # pixels; the mean of a block has little noise
 # In gray levels, plus the noise of a pixel: how much a block of the floor differs from its neighbors, and

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lib.encoding.motion import remove_camera_motion
 from lib.files.videos import Video
 from lib.optflow.estimation import QUICK, estimate_direction
 from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
-from lib.preprocessing.scaling import to_uint8
+from lib.pipeline.encoding.motion import remove_camera_motion
+from lib.pipeline.preprocessing.scaling import to_uint8
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 from lib.runtime.signals import stop_flag

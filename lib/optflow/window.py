@@ -23,12 +23,12 @@ from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.speed import SLOW_SPAN, SpeedSurvey, measure_speeds
-from lib.preprocessing.contrast import VideoContrast
-from lib.preprocessing.flow import FrameFlow
-from lib.preprocessing.image import NO_NEIGHBORS, Neighbors
-from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.resampling import fit_flow
-from lib.preprocessing.scaling import ValueRange, to_uint8
+from lib.pipeline.preprocessing.contrast import VideoContrast
+from lib.pipeline.preprocessing.flow import FrameFlow
+from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Neighbors
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.resampling import fit_flow
+from lib.pipeline.preprocessing.scaling import ValueRange, to_uint8
 from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper

@@ -10,8 +10,8 @@ from typing import Any
 from lib.datasets.folder import FolderDataset
 from lib.datasets.splits import find_splits
 from lib.files.atomic import atomic_path, prepare_out_dir
+from lib.files.pairing.places import folder_of
 from lib.outputs.spreadsheets import as_text
-from lib.pairing.places import folder_of
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from lib.datasets.base import SegmentedImage
 from lib.networks.fusion import N_FLOW_DESCRIPTORS
-from lib.preprocessing.image import Neighbors
-from lib.preprocessing.resampling import resize_flow
+from lib.pipeline.preprocessing.image import Neighbors
+from lib.pipeline.preprocessing.resampling import resize_flow
 
 # These are probabilities per crop.
 _FLOW_ALONE = 0.25  # The warping errors are unknown, because a caller gives flow without frames.

@@ -14,10 +14,10 @@ from torch import Tensor
 
 from lib.datasets.base import check_image
 from lib.losses import local_differences
+from lib.networks.inputs import InputScales, model_input, rgb_to_lab
 from lib.networks.layers import N_BASE_CHANNELS
-from lib.preprocessing.image import as_batch
-from lib.preprocessing.network_input import InputScales, model_input, rgb_to_lab
-from lib.preprocessing.resampling import average_blocks
+from lib.pipeline.preprocessing.image import as_batch
+from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.signals import stop_flag
 from lib.training.crops import TrainingCrops, draw_index
 from lib.training.recipe import Recipe

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from lib.annotations.labels import Label
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.sources import Sources, read_inputs
+from lib.files.ground_truth.labels import Label
 from lib.files.images import ImageReader
 from lib.files.videos import Video
 from lib.optflow.archive import FlowArchive
@@ -24,11 +24,11 @@ from lib.optflow.repeats import choose_copy, group_copies, is_repeat
 from lib.optflow.settings import FlowSettings
 from lib.optflow.speed import choose_frame_gaps
 from lib.optflow.window import StreamWindow
-from lib.preprocessing.contrast import VideoContrast
-from lib.preprocessing.flow import FrameFlow
-from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import show_image, to_uint8
+from lib.pipeline.preprocessing.contrast import VideoContrast
+from lib.pipeline.preprocessing.flow import FrameFlow
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.scaling import show_image, to_uint8
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper, count_threads, worker_threads

@@ -13,17 +13,17 @@ import numpy as np
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from lib.encoding.encoder import PixelMaps
 from lib.networks.on_regions import sample_context
 from lib.optflow.consistency import find_origins, find_targets, zero_unknown
-from lib.postprocessing.connectivity import OUTSIDE, find_components, label_of_regions
-from lib.postprocessing.doubling import Doubling
-from lib.postprocessing.refinement import settle_borders
-from lib.postprocessing.region_graph import RegionGraph
-from lib.postprocessing.upsampling import upsample_labels
-from lib.preprocessing.image import Picture
-from lib.preprocessing.raw_image import Contrast
-from lib.preprocessing.resampling import average_blocks
+from lib.pipeline.encoding.encoder import PixelMaps
+from lib.pipeline.merging.doubling import Doubling
+from lib.pipeline.merging.refinement import settle_borders
+from lib.pipeline.merging.upsampling import upsample_labels
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.preprocessing.raw_image import Contrast
+from lib.pipeline.preprocessing.resampling import average_blocks
+from lib.pipeline.regions.connectivity import OUTSIDE, find_components, label_of_regions
+from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
 from lib.video.tracks import count_overlaps

@@ -16,9 +16,9 @@ from lib.files.images import ImageReader, accept_image
 from lib.files.videos import DEFAULT_FRAME_RATE, Video, open_video
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import open_video_flow
-from lib.preprocessing.image import Array, as_array
-from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.scaling import ValueRange
+from lib.pipeline.preprocessing.image import Array, as_array
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.scaling import ValueRange
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory

@@ -13,21 +13,21 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image
 
-from lib.encoding.encoder import PixelMaps
 from lib.files.images import accept_image
 from lib.optflow.consistency import find_origins, invert_flow, zero_unknown
 from lib.optflow.estimation import choose_preset, estimate_flow_between
 from lib.optflow.repeats import is_repeat
 from lib.optflow.shot_changes import is_shot_change
-from lib.postprocessing.connectivity import OUTSIDE
-from lib.postprocessing.region_graph import RegionGraph
-from lib.preprocessing.contrast import VideoContrast
-from lib.preprocessing.flow import Flow, FrameFlow, check_flow
-from lib.preprocessing.image import Array, Focus, Neighbors
-from lib.preprocessing.inputs import Inputs
-from lib.preprocessing.raw_image import RawImage
-from lib.preprocessing.resampling import average_blocks, middle_of_blocks
-from lib.preprocessing.scaling import ValueRange, show_image, to_uint8
+from lib.pipeline.encoding.encoder import PixelMaps
+from lib.pipeline.preprocessing.contrast import VideoContrast
+from lib.pipeline.preprocessing.flow import Flow, FrameFlow, check_flow
+from lib.pipeline.preprocessing.image import Array, Focus, Neighbors
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.resampling import average_blocks, middle_of_blocks
+from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8
+from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter, add_features
 from lib.superpixels import Superpixels

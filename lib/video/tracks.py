@@ -11,8 +11,8 @@ from scipy.sparse import coo_array, csr_array
 from scipy.spatial.distance import cdist
 
 from lib.optflow.consistency import NO_PIXEL, find_targets
-from lib.postprocessing.connectivity import OUTSIDE, measure_boundaries
-from lib.postprocessing.region_graph import RegionGraph
+from lib.pipeline.regions.connectivity import OUTSIDE, measure_boundaries
+from lib.pipeline.regions.region_graph import RegionGraph
 
 # Weight of the tracks in the cost of a merge, and of the earlier frames in the mean features of a track.
 MEMORY = 0.7

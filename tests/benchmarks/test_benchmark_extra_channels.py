@@ -8,7 +8,7 @@ import lib
 from benchmarks import benchmark_extra_channels as benchmark, benchmark_predecessor, train_control
 from helpers import make_quadrants, translated_frames, write_frames
 from lib.checkpoints.weights import shipped_weights
-from lib.preprocessing.flow import check_flow
+from lib.pipeline.preprocessing.flow import check_flow
 from lib.segmenter import Segmenter
 
 pytestmark = pytest.mark.benchmark

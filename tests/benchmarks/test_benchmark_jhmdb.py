@@ -15,8 +15,8 @@ from helpers import fails_with, write_video
 from lib.cli import REPO_ROOT
 from lib.evaluation.methods import N_TRIES, TUNED_SLIC
 from lib.evaluation.tables import write_csv
-from lib.plan import Plan
-from lib.postprocessing.connectivity import enforce_connectivity
+from lib.pipeline.plan import Plan
+from lib.pipeline.regions.connectivity import enforce_connectivity
 from scenes import make_clip
 from ssn_superpixels import Segmenter
 

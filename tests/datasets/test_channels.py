@@ -18,7 +18,7 @@ from lib.datasets.channels import (
 from lib.datasets.folder import FolderDataset
 from lib.datasets.sources import measure_channels
 from lib.files.images import read_mask
-from lib.pairing.places import leave_out_files
+from lib.files.pairing.places import leave_out_files
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 

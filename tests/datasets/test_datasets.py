@@ -9,7 +9,6 @@ import tifffile
 from PIL import Image
 
 from helpers import make_quadrants
-from lib.annotations.label_maps import voc_colors
 from lib.datasets.base import (
     SegmentedImage,
     check_image,
@@ -22,6 +21,7 @@ from lib.datasets.davis import DAVISDataset, read_object_numbers, read_split
 from lib.datasets.folder import FolderDataset
 from lib.datasets.splits import separate
 from lib.evaluation.whole_videos import LabelVolume
+from lib.files.ground_truth.label_maps import voc_colors
 from lib.files.images import ImageReader
 from lib.metrics.label_map import VOID
 from lib.runtime.errors import InputError

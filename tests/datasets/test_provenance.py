@@ -14,7 +14,7 @@ import train_base_model
 from lib.datasets import provenance
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.training.data import prepare_data
-from lib.video_objects.mask_files import write_mask
+from lib.video.annotation.mask_files import write_mask
 from scenes import make_clip, make_scenes, write_scenes
 
 

@@ -16,7 +16,7 @@ from PIL import Image
 import estimate_optflow
 import lib
 from helpers import make_texture
-from lib.pairing.sequences import find_videos, list_in_order
+from lib.files.pairing.sequences import find_videos, list_in_order
 from lib.runtime.errors import InputError
 
 SHAPE, N_FRAMES = (32, 48), 7

@@ -27,7 +27,7 @@ from demo.visitor import Visitor, Visitors
 from helpers import write_video
 from lib.interactive.objects import EditedLabels
 from lib.runtime.errors import InputError
-from lib.video_objects import source
+from lib.video.annotation import source
 from scenes import make_two_disks
 
 av = pytest.importorskip("av")

@@ -10,8 +10,8 @@ from PIL import Image
 
 from helpers import NEEDS_AVIF, make_quadrants, write_video
 from lib.files.images import ImageReader
+from lib.files.pairing.sequences import list_in_order
 from lib.files.videos import FRAME_SUFFIXES, open_video
-from lib.pairing.sequences import list_in_order
 from lib.runtime.errors import InputError
 
 GREYS = [6 * idx for idx in range(40)]

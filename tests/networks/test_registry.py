@@ -20,10 +20,10 @@ import train_base_model
 import train_optflow_composite_model
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.cli import REPO_ROOT
-from lib.encoding import strips
 from lib.networks import registry
+from lib.networks.inputs import InputScales
 from lib.networks.registry import register_architecture
-from lib.preprocessing.network_input import InputScales
+from lib.pipeline.encoding import strips
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from lib.training import Recipe, tasks

@@ -20,10 +20,10 @@ import train_base_model
 from demo import make_cells
 from helpers import import_rasterio, write_geotiff
 from lib.checkpoints.weights import read_checkpoint, shipped_weights
-from lib.classification import fitting
-from lib.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
+from lib.inference.classification import fitting
+from lib.inference.classification.classes import find_classes
 from lib.outputs.annotations import objects_to_coco, objects_to_labelme
 from lib.runtime.errors import InputError, RunError
 
@@ -40,7 +40,7 @@ def in_tmp_path(monkeypatch, tmp_path):
 @pytest.fixture(autouse=True)
 def _small_forest(monkeypatch):
     """On these small images, the overhead of each tree takes most of the time."""
-    monkeypatch.setattr("lib.classification.forest._N_TREES", 30)
+    monkeypatch.setattr("lib.inference.classification.forest._N_TREES", 30)
 
 
 def draw_cells(seed, kinds=(1, 2, 1, 2)):

@@ -12,10 +12,10 @@ from skimage.data import astronaut, gravel
 from skimage.measure import label
 
 from helpers import agreement
-from lib.hierarchy import Hierarchy
 from lib.networks.fusion import N_CHANNEL_DESCRIPTORS
+from lib.networks.inputs import InputScales
 from lib.optflow.consistency import NO_PIXEL, find_origins
-from lib.preprocessing.network_input import InputScales
+from lib.pipeline.merging.hierarchy import Hierarchy
 from lib.runtime.errors import InputError
 from lib.video.tracks import link_pairs
 from model import CompositeSSNModel, SSNPix

@@ -11,15 +11,15 @@ import torch
 from torch import Tensor
 
 from lib.checkpoints.composite_1_8.rank_descriptors import NetworkInput, describe_ranks
-from lib.encoding.descriptors import Cues
-from lib.encoding.encoder import Described, Encoder, PixelMaps, collect_maps, fit_given_features
-from lib.encoding.guidance import Guidance, choose_cell_size, describe_channels
-from lib.encoding.motion import Motion, describe_flow
-from lib.encoding.strips import split_for_features
 from lib.networks.layers import append_features
-from lib.plan import Plan
-from lib.preprocessing.image import Picture, as_batch
-from lib.preprocessing.resampling import average_blocks, upsample_cells
+from lib.pipeline.encoding.descriptors import Cues
+from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps, collect_maps, fit_given_features
+from lib.pipeline.encoding.guidance import Guidance, choose_cell_size, describe_channels
+from lib.pipeline.encoding.motion import Motion, describe_flow
+from lib.pipeline.encoding.strips import split_for_features
+from lib.pipeline.plan import Plan
+from lib.pipeline.preprocessing.image import Picture, as_batch
+from lib.pipeline.preprocessing.resampling import average_blocks, upsample_cells
 from lib.runtime.device import network_inference, to_device
 from lib.runtime.errors import InputError
 from model import ModelInputs

@@ -8,11 +8,11 @@ from torch import Tensor
 from lib.checkpoints.composite_1_8.boundary_network import ExtraContourNetwork
 from lib.checkpoints.composite_1_8.encoder import GatedEncoder
 from lib.checkpoints.migrations import GATED_COMPOSITE
-from lib.full_resolution import FragmentClustering
+from lib.networks.inputs import Window
 from lib.networks.layers import resize_like
-from lib.preprocessing.network_input import Window
+from lib.pipeline.full_resolution import FragmentClustering
+from lib.pipeline.stages import StageClasses, select_stages
 from lib.runtime.errors import InputError
-from lib.stages import StageClasses, select_stages
 from model import CompositeSSNModel, FeatureExtractor, ModelInputs
 
 _N_HIDDEN, _STRIDE = 16, 4  # of the second feature network

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy.ndimage import gaussian_filter
 
-from lib.encoding.descriptors import find_repetition, find_slopes
-from lib.preprocessing.resampling import average_blocks, fill_holes, upsample_cells
+from lib.pipeline.encoding.descriptors import find_repetition, find_slopes
+from lib.pipeline.preprocessing.resampling import average_blocks, fill_holes, upsample_cells
 
 _N_QUANTILES, _N_RANKED = 33, 20_000  # ranks are interpolated between the quantiles of a sample of pixels
 _MAX_NOISE = 0.009  # standard deviation of the noise in ranks, above which the smoothed ranks take over

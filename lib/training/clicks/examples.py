@@ -12,7 +12,7 @@ from tqdm import tqdm
 
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.interactive.regions import ClickRegions, describe_regions
-from lib.preprocessing.image import Neighbors
+from lib.pipeline.preprocessing.image import Neighbors
 from lib.runtime.defaults import HOLD_OUT_EVERY
 from lib.runtime.errors import RunError
 from lib.runtime.notices import hides_progress
@@ -20,8 +20,8 @@ from lib.runtime.signals import stop_flag
 from lib.training.scenes.click_scenes import ClickData, SceneGenerator
 from lib.training.scenes.propagation_clips import ClipGenerator
 from lib.training.scenes.segmenters import FULL_RESOLUTION, WITHOUT_DETECTOR, load_segmenter
+from lib.video.graph import VideoGraph
 from lib.video.tracks import count_overlaps
-from lib.video_objects.graph import VideoGraph
 
 logger = logging.getLogger(__name__)
 

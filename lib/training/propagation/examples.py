@@ -12,16 +12,16 @@ from torch import Tensor, nn
 from tqdm import trange
 
 from lib.datasets.base import FileDataset
-from lib.propagation.masks import measure_labels
-from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.notices import hides_progress
 from lib.training.scenes.propagation_clips import ClipGenerator
 from lib.training.scenes.segmenters import WITHOUT_DETECTOR, load_segmenter
 from lib.video.frames import FrameFiles
+from lib.video.linking import LinkedVideo, default_flow
+from lib.video.propagation.masks import measure_labels
+from lib.video.propagation.propagator import Propagator
+from lib.video.propagation.region_tensors import Links, Regions, to_tensor
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_video
-from lib.video_objects.linking import LinkedVideo, default_flow
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from lib.propagation.region_tensors import Regions
+from lib.video.propagation.region_tensors import Regions
 
 TERM_WEIGHTS = {"iou": 1.0, "cross_entropy": 0.5, "strays": 0.07, "outlines": 0.15}
 _ROUND_WEIGHTS = (0.2, 0.2, 0.3, 1.0)  # of the results before and after each round of refinement

@@ -13,15 +13,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from lib.propagation.memory import EXIT_MARGIN, Memory, Reference
-from lib.propagation.propagator import Propagator
-from lib.propagation.region_tensors import Links, Regions, to_tensor
 from lib.runtime.errors import RunError
 from lib.training.optimizers import build_optimizers
 from lib.training.propagation.examples import ClipExample, choose_objects, vary_features
 from lib.training.propagation.loss import TERM_WEIGHTS, compute_terms, soft_iou
 from lib.training.recipe import Recipe
 from lib.training.streams import train_on_streams
+from lib.video.propagation.memory import EXIT_MARGIN, Memory, Reference
+from lib.video.propagation.propagator import Propagator
+from lib.video.propagation.region_tensors import Links, Regions, to_tensor
 
 _Described = TypeVar("_Described", Regions, Reference)
 

@@ -10,7 +10,7 @@ import cv2
 import numpy as np
 
 from lib.datasets.base import FileDataset, SegmentedImage
-from lib.preprocessing.image import Neighbors
+from lib.pipeline.preprocessing.image import Neighbors
 from lib.training.augmentation import recolor, zoom_image
 from lib.training.scenes.backdrops import add_shadow_and_noise, draw_backdrop
 from lib.training.scenes.clips import Clip, degrade, draw_log_uniform, draw_motion, paste, warp

@@ -13,7 +13,7 @@ from scipy import ndimage
 
 from lib.datasets.base import SegmentedImage, renumber
 from lib.optflow.estimation import QUICK, estimate_direction
-from lib.preprocessing.image import Neighbors
+from lib.pipeline.preprocessing.image import Neighbors
 from lib.runtime.defaults import N_FLOW_CHANNELS, VOID
 from lib.training.augmentation import compress, recolor
 from lib.training.scenes.clips import (

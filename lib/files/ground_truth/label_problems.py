@@ -1,0 +1,125 @@
+"""Explain why a dataset lacks ground truth, and name the label files that exist twice."""
+
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import cache
+from os.path import join
+from pathlib import Path
+
+from lib.files.gdal import VECTOR_SUFFIXES
+from lib.files.ground_truth.annotation_files import DRAWN_SUFFIXES
+from lib.files.ground_truth.label_maps import is_pickled
+from lib.files.ground_truth.labels import GEOJSON, PICKLED, Labelled, is_unedited_output, read_files
+from lib.files.images import is_image
+from lib.files.pairing.kinds import LABEL_WORD
+from lib.files.pairing.listing import NAME, list_visible
+from lib.files.pairing.places import claim_files, folder_of, list_files
+from lib.files.pairing.rule import pair_files
+
+logger = logging.getLogger(__name__)
+
+ANNOTATE_FRAMES = (
+    "annotate about ten frames from several videos, or segment without training: the pretrained fast_flow "
+    "needs no annotations (segment.py VIDEO --flow)"
+)
+
+# Files with these extensions accompany images or shapefiles, and never hold ground truth.
+_SIDECAR_SUFFIXES = (".tfw", ".jgw", ".pgw", ".wld", ".ovr", ".xmp", ".prj", ".dbf", ".shx", ".cpg")
+# Browsers and file managers add this to a name that is taken: "a (1).json", "a(1).json" or "a - Copy.json".
+_COPY_MARK = re.compile(r"(?: ?\(\d+\)|(?: -)? copy(?: \d+)?)+(?=\.\w+(?:$|[/\\]))", re.IGNORECASE)
+
+
+def describe_unreadable(
+    images: Sequence[Path], lacking: Sequence[Path], files: Sequence[Path], sources: Sequence[str]
+) -> dict[Path, str]:
+    """Return a description of the unusable label file of each `lacking` image that has one.
+
+    The label files are searched in the `sources` that the user has named, or else among `files`. If all
+    images lack ground truth, a file such as RoiSet.zip counts too, although its name matches no image.
+    """
+    if sources:
+        claims = [
+            claim for source in sources for claim in claim_files(images, source, list_files(images, source))
+        ]
+    else:
+        claims = claim_files(images, "", files)
+    claims = [claim for claim in claims if not _is_image_or_sidecar(claim.file)]
+    paired = pair_files(images, claims)
+    shared = []
+    if len(lacking) == len(images):
+        shared = [claim for claim in claims if _suggests_labels(claim.file)]
+    is_unreadable, problems = cache(_is_unreadable), {}
+    for image in lacking:
+        for claim in paired[image].claims if image in paired else shared:
+            if is_unreadable(claim.file):
+                problems[image] = f"{claim.file} {_find_reason(claim.file, is_named=bool(sources))}"
+                break
+    return problems
+
+
+def _is_image_or_sidecar(file: Path) -> bool:
+    return file.suffix.lower() in _SIDECAR_SUFFIXES or file.name.endswith(".aux.xml") or is_image(file)
+
+
+def _is_unreadable(file: Path) -> bool:
+    """Return False for a file that can be read, such as the superpixels that this program has exported."""
+    suffix = file.suffix.lower()
+    if suffix == ".npy":
+        return is_pickled(file)
+    if suffix == GEOJSON:
+        return not is_unedited_output(file)
+    if suffix in (".zip", *DRAWN_SUFFIXES):
+        return not read_files([file])
+    return True
+
+
+def _suggests_labels(file: Path) -> bool:
+    """Return True if the format or the name of a file suggests that it holds ground truth."""
+    is_named = LABEL_WORD.search(f"{file.parent.name} {file.stem}") is not None
+    return is_named or file.suffix.lower() in (".zip", *VECTOR_SUFFIXES)
+
+
+def _find_reason(file: Path, *, is_named: bool) -> str:
+    """Say why a file gave no ground truth. `is_named` is True if the user has named its source."""
+    suffix = file.suffix.lower()
+    if suffix == ".npy":
+        return f"{PICKLED}; save the masks as PNG or TIFF"
+    if suffix in VECTOR_SUFFIXES and not is_named and suffix != GEOJSON:
+        return f"is read only if `label_places` selects it, by its path or as '{NAME}{file.suffix}'"
+    if suffix in VECTOR_SUFFIXES:
+        return "has no polygon inside an image of that name; `label_places` can assign it to other images"
+    if suffix in (".zip", *DRAWN_SUFFIXES):
+        return "has no outlines or masks of the image in a supported format; see docs/training.md"
+    return "has an unsupported format; export label maps as PNG or TIFF, or see docs/training.md"
+
+
+def warn_of_copies(labels: Labelled) -> None:
+    """Warn of each label file that exists twice, like a.json and a (1).json after a second download."""
+    files_of = {image: {label.file for label in each} for image, each in labels.items()}
+    used = set().union(*files_of.values())
+    folders = {file.parent for file in used}
+    versions = defaultdict(set)  # The keys are paths without the mark of a copy.
+    for file in (file for folder in folders for file in list_visible(folder)):
+        versions[_original_path(file)].add(file)
+    duplicates = set()
+    for image, own in files_of.items():
+        if _COPY_MARK.search(image.name):  # The images themselves are numbered in this way.
+            continue
+        for file in own:
+            copies = [each for each in versions[_original_path(file)] if each in own or each not in used]
+            if len(copies) > 1:
+                effect = "they are combined" if own.issuperset(copies) else f"only {file.name} is used"
+                duplicates.add((" and ".join(sorted(map(_shown_path, copies))), effect))
+    for paths, effect in sorted(duplicates):
+        logger.warning("the ground truth exists twice, as %s, and %s; delete the outdated one", paths, effect)
+
+
+def _shown_path(file: Path) -> str:
+    """Return the absolute path of a file. For an unpacked file, the path leads through its zip file."""
+    return join(folder_of(file), file.name)
+
+
+def _original_path(file: Path) -> str:
+    return _COPY_MARK.sub("", _shown_path(file))

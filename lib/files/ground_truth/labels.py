@@ -1,0 +1,559 @@
+"""Find and read the ground truth of images: label maps and annotation files, also inside zip files."""
+
+import atexit
+import logging
+import os
+import re
+import shutil
+import tempfile
+import zipfile
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
+from os.path import abspath, basename, dirname, join
+from pathlib import Path
+
+import numpy as np
+
+from lib.files.gdal import VECTOR_SUFFIXES, is_geotiff
+from lib.files.ground_truth.annotation_files import (
+    DRAWN_SUFFIXES,
+    SUPERPIXEL,
+    DrawnImage,
+    lay_on_top,
+    read_annotations,
+)
+from lib.files.ground_truth.label_maps import (
+    LOSSY_SUFFIXES,
+    LabelMapFile,
+    is_natural_image,
+    is_pickled,
+    own_folders,
+    read_label_map,
+)
+from lib.files.ground_truth.meaning import Decision, Label, Labelled
+from lib.files.ground_truth.vector_files import VectorFile
+from lib.files.images import is_image, read_stored
+from lib.files.marks import SOFTWARE, mark_of, read_mark
+from lib.files.pairing.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD, without_kinds
+from lib.files.pairing.listing import NAME, list_below
+from lib.files.pairing.mask_folders import find_other_videos, warn_of_replacement
+from lib.files.pairing.places import (
+    NUMBER,
+    UNPACKED,
+    Claim,
+    ask_to_choose,
+    claim_files,
+    folder_of,
+    is_pattern,
+    list_files,
+    without_shared_start,
+)
+from lib.files.pairing.rule import Match, Rule, log_pairs, pair_files
+from lib.files.pairing.sequences import list_other_images
+from lib.files.pairing.shifts import describe_shift, describe_two_readings
+from lib.files.reading import named_errors
+from lib.files.text import read_text
+from lib.runtime.defaults import VOID
+from lib.runtime.errors import InputError, count_text, missing_path
+from lib.runtime.notices import log_once
+
+logger = logging.getLogger(__name__)
+
+LABEL_PLACES = "label_places"  # The name of a parameter of `FolderDataset`.
+
+GEOJSON = ".geojson"
+PICKLED = "holds pickled Python objects, which are never loaded"
+# The outlines that this program writes start with these bytes. Other programs change them when they save.
+_OUTLINES_START = re.compile(
+    rb'{"type": "FeatureCollection", "features": \[{"type": "Feature", "properties": {"label": [01], "size"'
+)
+
+
+def find_labels(
+    images: Collection[Path],
+    places: Iterable[str],
+    *,
+    is_truth: bool = False,
+    are_frames: bool = False,
+    parameter: str = LABEL_PLACES,
+) -> Labelled:
+    """Return the labels of each image that has some in the given sources; see `lib.files.pairing.rule`.
+
+    With `is_truth`, the labels serve as ground truth for training or evaluation, so unedited superpixels that
+    this program wrote are skipped. Without it, they are accepted, for example as mask constraints. If the
+    images `are_frames` of videos, shifted ground truth is an error, and constraints may go by position.
+
+    Raises `InputError` if a source does not exist or cannot be read, or if several of its files match one
+    image. In the last case, the message lists the value of `parameter` that selects each file.
+    """
+    claims = _list_claims(images, places, is_truth=is_truth, parameter=parameter)
+    return _assign_labels(images, claims, is_truth=is_truth, are_frames=are_frames, parameter=parameter)
+
+
+def find_keyframe_labels(
+    frames: Collection[Path], places: Iterable[str], corrections: Collection[Path] | None
+) -> Labelled:
+    """Return the annotations of the frames of a video, to which corrected outputs may have been added.
+
+    Such masks are named like their frames, and an equal name would displace the other annotations. The two
+    kinds are therefore paired separately. The masks with equal names come last for each frame.
+
+    If the user has stated the files of the `corrections`, these are skipped, and no mask replaces another.
+    """
+    is_stated, skipped = corrections is not None, {file.resolve() for file in corrections or ()}
+    forms = {re.sub(r"\d+", "0", f"{frame.stem}.png") for frame in frames}
+    outputs, others = [], []
+    for claim in _list_claims(frames, places, is_truth=True, parameter=LABEL_PLACES):
+        if claim.file.resolve() in skipped:
+            continue
+        if re.sub(r"\d+", "0", claim.file.name) in forms and Path(claim.place) in (
+            claim.file,
+            claim.file.parent,
+        ):
+            outputs.append(replace(claim, content=replace(claim.content, is_like_output=True)))
+        else:
+            others.append(claim)
+    folders = {claim.file.parent for claim in outputs}
+    beside = [
+        each for each in others if isinstance(each.content, LabelMapFile) and each.file.parent in folders
+    ]
+    if is_stated:  # Only previews give way to the masks next to them.
+        beside = [
+            each for each in beside if is_natural_image(each.file, read_label_map(each.file, is_named=True))
+        ]
+    of_beside, of_outputs = pair_files(frames, beside), pair_files(frames, outputs)
+    if of_beside.keys() <= of_outputs.keys():  # These may be previews.
+        outputs, others = outputs + beside, [claim for claim in others if claim not in beside]
+        kept = {claim for match in pair_files(frames, outputs).values() for claim in match.claims}
+        for frame, match in of_beside.items():
+            if kept.isdisjoint(match.claims) and not is_stated:
+                warn_of_replacement(of_outputs[frame].claims[0].file, [each.file for each in match.claims])
+                outputs = [claim for claim in outputs if claim not in match.claims]
+    found: Labelled = defaultdict(list)
+    for claims in (others, outputs):
+        assigned = _assign_labels(
+            frames, claims, is_truth=True, are_frames=True, are_keyframes=True, keeps_listed=is_stated
+        )
+        for frame, labels in assigned.items():
+            found[frame] += labels
+    return dict(found)
+
+
+def _list_claims(
+    images: Collection[Path], places: Iterable[str], *, is_truth: bool, parameter: str
+) -> list[Claim]:
+    claims: list[Claim] = []
+    for place in places:
+        path = Path(place.removesuffix(f"/{NAME}"))
+        if is_pattern(str(path)):
+            for claim in claim_files(images, place, list_files(images, place)):
+                labels = read_files([claim.file], is_truth=is_truth, strict=len(images) == 1)
+                claims += [replace(claim, content=label) for label in labels]
+        elif path.is_file() and not _is_supported(path):
+            formats = ", ".join((*DRAWN_SUFFIXES, *VECTOR_SUFFIXES))
+            text = f"{place}: this file format is not supported; give a label image, .npy, .zip, {formats}"
+            raise InputError(text, parameter=parameter)
+        elif path.exists():
+            labels = read_files([path], is_truth=is_truth, strict=True)
+            claims += _make_claims(labels, images, place=place, is_file=path.is_file())
+        else:
+            text = f"{place}: {missing_path(place, 'file or folder of labels')}"
+            raise InputError(text, parameter=parameter)
+    return [
+        replace(each, content=replace(each.content, is_named=is_truth))
+        if isinstance(each.content, LabelMapFile)
+        else each
+        for each in claims
+    ]
+
+
+def find_labels_near(images: Collection[Path], files: Iterable[Path], *, are_frames: bool) -> Labelled:
+    """Search `files` for the ground truth of images, if the user has named no source.
+
+    Files next to the images are tried first, then files in other folders, and zip files last. GeoJSON files
+    serve the images that have nothing else, because masks are often rasterized from them. Unedited
+    superpixels that this program wrote are skipped.
+    """
+    folders, known = set(map(dirname, images)), set(images)
+    parts: list[list[Path]] = [[], [], []]
+    polygons = []
+    for file in files:
+        if file.suffix.lower() == GEOJSON:
+            polygons.append(file)
+        elif file not in known:
+            parts[2 if file.suffix.lower() == ".zip" else dirname(file) not in folders].append(file)
+    claims: list[Claim] = []
+    for part, n_enough in zip(parts, (len(images), 1, 1), strict=True):
+        claims += _make_claims(read_files(part, is_truth=True), images)
+        paired = pair_files(images, list(filter(_has_content, claims)))
+        if len(paired) >= n_enough:
+            break
+    vector_files = [VectorFile(file) for file in polygons if not is_unedited_output(file)]
+    for image, match in pair_files(images, _make_claims(vector_files, images)).items():
+        if image not in paired:
+            claims += match.claims
+    return _assign_labels(images, claims, is_truth=True, are_frames=are_frames, parameter=LABEL_PLACES)
+
+
+def find_label_maps(
+    image_like: Collection[Path], annotation_files: Collection[Path] = ()
+) -> dict[Path, Path | None]:
+    """Find the label maps among image files, and return the image of each map, or None if it has none.
+
+    For a.jpg, the files a.png, a.0.png and a_mask.png are label maps. A file such as gas_mask.png is an image
+    instead if it has a numbered label map or an annotation file of its own.
+    """
+    suffixes = defaultdict(set)  # The keys are paths without their file extension.
+    for file in image_like:
+        suffixes[file.with_suffix("")].add(file.suffix.lower())
+    # A number before the extension is not enough, because "Screenshot 10.30.15.png" is an image. A numbered
+    # label map must have a matching image, or must end in .0 and have no annotation of its own.
+    names = {path.name for path in suffixes}
+    extended = {name for name, following in pairwise(sorted(names)) if following.startswith(name)}
+    extended |= {annotation_file.stem for annotation_file in annotation_files}
+    numbered = {path for path in suffixes if NUMBER.search(path.name) and path.stem in names}
+    numbered |= {path for path in suffixes if path.suffix == ".0" and path.name not in extended}
+    if len(numbered) == len(suffixes):  # If all files are numbered, like render.0001.png, they are images.
+        numbered = set()
+    labelled = {path.with_suffix("") for path in (*numbered, *annotation_files)}
+    maps: dict[Path, Path | None] = {}
+    named = []  # These files are named like labels, but are images unless they match another image.
+    for file in image_like:
+        path, suffix = file.with_suffix(""), file.suffix.lower()
+        if suffix == ".npy" or (suffix == ".png" and (path in numbered or suffixes[path] - {".png", ".npy"})):
+            maps[file] = None
+        elif suffix not in LOSSY_SUFFIXES and path not in labelled and LABEL_WORD.search(path.name):
+            named.append(file)
+    images = set(image_like) - maps.keys() - set(named)
+    claims = _make_claims([*map(LabelMapFile, [*maps, *named])], images)
+    # The number of gt0001.png is enough to find its frame, but face_mask_0001.png may be a frame itself.
+    for image, (own, rule) in pair_files(images, claims).items():
+        files = [claim.file for claim in own]
+        maps |= {file: image for file in files if rule is Rule.NAME or without_kinds(file.stem).isdecimal()}
+    return maps
+
+
+def _make_claims(
+    labels: Collection[Label], images: Collection[Path], *, place: str = "", is_file: bool = False
+) -> list[Claim]:
+    """Return a `Claim` for each label, with the paths from which `pair_files` finds its image.
+
+    The images themselves are never labels. If the source `is_file` and holds a single label, that label
+    belongs to the only image, whatever its name. A single vector file belongs to all GeoTIFF images.
+    """
+    known = {abspath(image) for image in images}
+    claims = []
+    for label in labels:
+        named_images = [*label.images] if isinstance(label, DrawnImage) else []
+        # The images that train.json names are searched in a folder `train`.
+        if named_images and label.file in named_images[0].parents:
+            named_images = [
+                label.file.with_suffix("") / image.relative_to(label.file) for image in named_images
+            ]
+        elif is_file and len(labels) == 1:
+            is_vector = isinstance(label, VectorFile)
+            owners = [image for image in images if len(images) == 1 or (is_vector and is_geotiff(image))]
+            if owners:
+                return [Claim(label.file, place, [_path_without_suffix(image)], label) for image in owners]
+        if abspath(label.file) not in known:
+            claims.append(Claim(label.file, place, [*map(_path_without_suffix, named_images)], label))
+    return claims
+
+
+def _has_content(claim: Claim) -> bool:
+    """Return False for an image that an annotation file lists without any shape."""
+    return not isinstance(claim.content, DrawnImage) or bool(claim.content.shapes)
+
+
+def _path_without_suffix(file: Path) -> str:
+    return join(folder_of(file), file.stem)
+
+
+def _pair_labels(
+    images: Collection[Path],
+    claims: Sequence[Claim],
+    *,
+    is_truth: bool,
+    are_frames: bool,
+    are_keyframes: bool,
+    parameter: str,
+) -> dict[Path, Match]:
+    """Pair images with labels, and check their numbers."""
+    others = list_other_images(images, {claim.file for claim in claims})
+    known = [*images, *others]
+    if are_frames and not is_truth:
+        pairs = pair_files(images, claims, others=others, by_order=True, is_one_video=True)
+    elif are_keyframes:  # Sources do not compete, except for single files in one folder.
+        pairs, sources = {}, defaultdict(list)
+        for claim in claims:
+            sources[dirname(claim.place) if Path(claim.place) == claim.file else claim.place].append(claim)
+        for source in sources.values():
+            for image, match in pair_files(known, source, is_one_video=True).items():
+                pairs.setdefault(image, Match([], match.rule)).claims.extend(match.claims)
+    else:
+        pairs = pair_files(known, claims)
+    if doubt := describe_two_readings(known, pairs, parameter):
+        if is_truth and are_frames:
+            raise InputError(doubt)
+        logger.warning("%s; the first reading is used", doubt)
+    if is_truth and (shift := describe_shift(known, claims, pairs)):
+        if are_frames:
+            raise InputError(
+                f"{shift}; extract_frames.py numbers frames from 0, as CVAT and SAM 2 do; if equal numbers "
+                "belong together, delete the annotations without a frame"
+            )
+        logger.warning("%s; equal numbers are paired", shift)
+    if are_frames:  # Of visible/1.png and thermal/1.png, the first is the frame.
+        channels = {image for image in pairs if CHANNEL_WORD.search(image.parent.name)}
+        taken = {pairs[image].claims[0] for image in pairs.keys() - channels}
+        images = [image for image in images if image not in channels or pairs[image].claims[0] not in taken]
+    return {image: pairs[image] for image in images if image in pairs}
+
+
+def _assign_labels(
+    images: Collection[Path],
+    claims: Sequence[Claim],
+    *,
+    is_truth: bool,
+    are_frames: bool,
+    are_keyframes: bool = False,
+    keeps_listed: bool = False,
+    parameter: str = LABEL_PLACES,
+) -> Labelled:
+    """Return the labels of each image, and log where they are. Labels of several sources are combined."""
+    parent = os.path.commonpath([folder_of(image) for image in images])
+    found: Labelled = {}
+    image_of: dict[Claim, Path] = {}
+    matched: set[Claim] = set()
+    has_other_forms = False
+    # This holds the format and the location of each file, for the log.
+    described: dict[Path, tuple[str, str]] = {}
+    pairs = _pair_labels(
+        images,
+        claims,
+        is_truth=is_truth,
+        are_frames=are_frames,
+        are_keyframes=are_keyframes,
+        parameter=parameter,
+    )
+    advice = f"if they are objects of this video, list each folder in `{parameter}`"
+    advice += ", and give `corrections`" if are_keyframes else ""
+    used = set(filter(_has_content, claims))
+    if pairs and (are_keyframes or (are_frames and not is_truth)):
+        used -= find_other_videos(pairs, advice, keeps_listed=keeps_listed)
+    for image, (listed, rule) in pairs.items():
+        if not (image_claims := [claim for claim in listed if claim in used]):
+            continue
+        matched.update(image_claims)
+        priorities = {
+            claim: _format_priority(claim.content, image, is_truth=is_truth) for claim in image_claims
+        }
+        has_other_forms |= len(set(priorities.values())) > 1
+        image_claims = [claim for claim in image_claims if priorities[claim] == min(priorities.values())]
+        image_claims.sort(key=lambda claim: (claim.place, len(claim.content.file.stem), claim.content.file))
+        found[image], pairs[image] = [claim.content for claim in image_claims], Match(image_claims, rule)
+        files = {label.file for label in found[image]}
+        has_several_formats = len({claim.path for claim in image_claims}) < len(files)
+        sources = defaultdict(list)  # Files of the same format and folder are parts of one annotation.
+        for claim in image_claims:
+            file, other = claim.content.file, image_of.setdefault(claim, image)
+            if other != image:
+                both = " and ".join(sorted(os.path.relpath(each, parent) for each in (image, other)))
+                text = f"{file.name} matches both; give the folder of only one of them"
+                raise InputError(f"the images {both} have the same name, and {text}")
+            described[file] = claim.content.kind, _describe_folder(dirname(claim.path), image, parent)
+            sources[claim.place, described[file], file.suffix * has_several_formats].append(file)
+        if len({place for place, *_ in sources}) < len(sources):
+            raise ask_to_choose(image, sources.values(), images, parameter)
+        # The other images have the same kinds of files, so only the first one is checked.
+        is_first = len(found) == 1 and parameter in (LABEL_PLACES, "within")
+        # By number, the masks of several objects must share their folder or their name.
+        n_folders, n_names = len({file.parent for file in files}), len({file.stem for file in files})
+        is_mixed = rule is Rule.NUMBER and len(sources) == 1 and min(n_folders, n_names) > 1
+        if is_mixed or (is_first and any(map(_are_alternatives, sources.values()))):
+            raise ask_to_choose(image, [[label.file] for label in found[image]], images, parameter)
+    if found:
+        counts = Counter(described.values())
+        texts = (f"{count} {kind}{'s' * (count > 1)} {where}" for (kind, where), count in counts.items())
+        others = f"; `{parameter}` selects the other forms of this export" if has_other_forms else ""
+        logger.info("labels: %s%s", ", ".join(texts), others)
+        log_pairs({image: pairs[image] for image in found})
+    unmatched = [claim for claim in claims if claim not in matched and claim in used]
+    if unmatched and is_truth:
+        first, count = unmatched[0], count_text(len(unmatched), "annotation")
+        entry = f"{basename(first.image_paths[0])} in " if first.image_paths else ""
+        remedy = f"rename them, or select them with `{parameter}`"
+        if are_keyframes and first.file.name in {claim.file.name for claim in matched}:
+            remedy = advice  # The name fits a frame, so the folder was taken for another video.
+        elif are_keyframes:
+            remedy = f"name each like its frame, as in 00000{first.content.file.suffix}"
+        text = "skipped %s without a matching image, such as %s%s; %s"
+        logger.warning(text, count, entry, first.content.file, remedy)
+    return found
+
+
+def _describe_folder(folder: str, image: Path, parent: str) -> str:
+    """Describe a folder of labels for the log, by the most informative name in its path."""
+    names, _ = without_shared_start(folder, parent)
+    informative = next(filter(LABEL_WORD.search, names), (names or [basename(folder)])[0])
+    return "next to the images" if folder == folder_of(image) else f"in {informative}"
+
+
+def _are_alternatives(files: Sequence[Path]) -> bool:
+    """Return True if the first two label maps both have several objects in the pixels that they share.
+
+    A class map and an instance map overlap in this way, and the user must choose one of them. Masks of single
+    objects do not, and are combined instead.
+    """
+    if len(files) == 1 or NUMBER.search(files[0].stem) or files[0].suffix.lower() in DRAWN_SUFFIXES:
+        return False
+    with suppress(InputError, ValueError):  # Errors are reported when the labels are read.
+        maps = [np.ma.filled(read_label_map(file), 0) for file in files[:2]]
+        return all(len(np.unique(labels[np.minimum(*maps) > 0])) > 1 for labels in maps)
+    return False
+
+
+def _format_priority(label: Label, image: Path, *, is_truth: bool) -> int:
+    """Return the priority of a label file if a tool exports several forms; the lowest value is used.
+
+    Instance maps come first, followed by class maps, other files and visualizations. If superpixels were
+    annotated in CVAT, the class map is the ground truth, because each superpixel is still an instance.
+    """
+    exports = (
+        folder
+        for folder in label.file.parents[: len(own_folders(label.file, image))]
+        if folder.name in ("SegmentationClass", "SegmentationObject")
+    )
+    folder = next(exports, label.file.parent)
+    class_list = folder.parent / "labelmap.txt"
+    if is_truth and folder.name == "SegmentationClass" and class_list.is_file():
+        return 1 - 2 * (SUPERPIXEL in read_text(class_list))
+    is_visualization = label.file.suffix.lower() in LOSSY_SUFFIXES or folder.name.lower() in IMAGE_WORDS
+    return {"SegmentationObject": 0, "SegmentationClass": 1}.get(folder.name, 3 if is_visualization else 2)
+
+
+def read_files(paths: Collection[Path], *, is_truth: bool = False, strict: bool = False) -> list[Label]:
+    """Read the labels in files, folders and zip files. Damaged annotation files are logged and skipped.
+
+    With `is_truth`, superpixels that this program wrote are skipped unless they were edited. With `strict`, a
+    damaged annotation file or a pickled array raises `InputError` if it is the only file.
+    """
+    labels: list[Label] = []
+    for path in paths:
+        suffix = path.suffix.lower()
+        if path.is_dir() or suffix == ".zip":
+            inside = list_below(path if path.is_dir() else unpack(path))
+            labels += read_files(inside, is_truth=is_truth, strict=strict)
+        elif suffix in VECTOR_SUFFIXES:
+            labels.append(VectorFile(path))
+        elif suffix in DRAWN_SUFFIXES:
+            try:
+                labels += read_annotations(path, is_truth=is_truth)
+            except InputError as error:  # The file may belong to another program.
+                if strict and len(paths) == 1:
+                    raise
+                log_once(logger, path, "%s; the file is skipped", error)
+        elif not _is_supported(path):
+            continue
+        elif is_pickled(path):
+            if strict and len(paths) == 1:
+                raise InputError(f"{path} {PICKLED}; save the masks as PNG or TIFF")
+            log_once(logger, "pickled", "%s %s; such files are skipped", path, PICKLED)
+        elif is_truth and is_unedited_output(path):
+            log_once(
+                logger,
+                "outputs",
+                "%s is an unedited output of this program, not ground truth; such files are skipped",
+                path,
+            )
+        else:
+            labels.append(LabelMapFile(path))
+    return labels
+
+
+def _is_supported(file: Path) -> bool:
+    """Return True if a file has a format that may contain labels."""
+    return file.suffix.lower() in (".npy", ".zip", *DRAWN_SUFFIXES, *VECTOR_SUFFIXES) or is_image(file)
+
+
+def is_unedited_output(file: Path) -> bool:
+    """Return True for a visualization, label map or GeoJSON file of this program that nobody has edited."""
+    if file.suffix.lower() == GEOJSON:
+        with named_errors(file, VectorFile.kind), file.open("rb") as opened:
+            return bool(_OUTLINES_START.match(opened.read(len(_OUTLINES_START.pattern))))
+    mark = read_mark(file)
+    if mark in ("", SOFTWARE):  # This mark has no checksum.
+        return mark == SOFTWARE
+    pixels = np.load(file) if file.suffix.lower() == ".npy" else read_stored(file).pixels
+    # The mark of a class mask is that of its palette indices.
+    return mark == mark_of(pixels) or (pixels.shape[2:] == (3,) and mark == mark_of(read_label_map(file)))
+
+
+def read_labels(
+    labels: Sequence[Label], size: tuple[int, int], image: Path | None, decision: Decision | None = None
+) -> list[np.ndarray]:
+    """Return the annotations of an image, each (H, W) int32, with the void and the frames of a `decision`.
+
+    `size` is (H, W) of the image. `image` is its file, if it has one, and supplies the georeference and the
+    EXIF orientation.
+
+    Each numbered label map, such as `a.0.png`, is a separate annotation. All other files are combined into
+    one annotation, in which objects are numbered from 1, smaller objects cover larger ones, and 0 is the
+    background.
+    """
+    read = []
+    for parts in split_annotations(labels):
+        maps = (_read_with_void(part, size, image, decision or Decision()) for part in parts)
+        read.append(next(maps) if len(parts) == 1 else join_objects(maps, size))
+    return read
+
+
+def split_annotations(labels: Sequence[Label]) -> list[list[Label]]:
+    """Return the files of each annotation of an image; see `read_labels`."""
+    annotations: dict[str, list[Label]] = defaultdict(list)
+    for label in labels:
+        number = NUMBER.search(label.file.stem)
+        annotations[number[0] if number and isinstance(label, LabelMapFile) else ""].append(label)
+    return list(annotations.values())
+
+
+def _read_with_void(
+    label: Label, size: tuple[int, int], image: Path | None, decision: Decision
+) -> np.ndarray:
+    """Read non-negative labels, (H, W) int32, with `VOID` for void pixels."""
+    kept = np.ma.asarray(decision.read(label, size, image).labels)
+    numbers, is_void = kept.data, kept.mask
+    if kept.count() and not 0 <= kept.min() <= kept.max() <= np.iinfo(np.int32).max:
+        numbers = np.searchsorted(np.unique(kept.compressed()), numbers)
+    return np.where(is_void, VOID, numbers.astype(np.int32))  # An unsigned type cannot hold `VOID`.
+
+
+def join_objects(maps: Iterable[np.ndarray], size: tuple[int, int]) -> np.ndarray:
+    """Combine the objects of several label maps in one map, in which smaller objects cover larger ones."""
+    joined, n_objects = np.zeros(size, np.int32), 0
+    areas = np.full(size, joined.size + 1)  # This is the area of the topmost object at each pixel.
+    for labels in maps:
+        joined[(labels == VOID) & (joined == 0)] = VOID
+        inside = np.nonzero(labels > 0)
+        _, idx, counts = np.unique(labels[inside], return_inverse=True, return_counts=True)
+        lay_on_top(joined, areas, inside, n_objects + 1 + idx, counts[idx])
+        n_objects += len(counts)
+    return joined
+
+
+def unpack(archive: Path) -> Path:
+    """Unpack a zip file into a temporary folder, deleted when the program ends."""
+    parent = Path(tempfile.mkdtemp(prefix=UNPACKED))
+    atexit.register(shutil.rmtree, parent, ignore_errors=True)
+    # The path of the archive is kept, because its words tell images with the same name apart.
+    folder = parent.joinpath(*archive.absolute().parts[1:])
+    with named_errors(archive, "zip file"), zipfile.ZipFile(archive) as file:
+        for entry in file.infolist():
+            entry.filename = entry.filename.replace("\\", "/")  # PowerShell writes backslashes.
+            with suppress(UnicodeError):  # macOS stores UTF-8 without the flag that says so
+                entry.filename = entry.filename.encode("cp437").decode()
+            file.extract(entry, folder)
+    return folder

@@ -1,0 +1,158 @@
+"""Read the polygons of GIS software and of QuPath."""
+
+import json
+import logging
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import compress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import shapely
+
+from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, import_rasterio, read_georeference
+from lib.files.ground_truth.stored_labels import Shape, StoredLabels
+from lib.files.images import read_place
+from lib.files.reading import named_errors
+from lib.files.text import read_text
+from lib.runtime.errors import need
+from lib.runtime.notices import log_once
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, eq=False)
+class Layer:
+    """The polygons of a vector file, and its features that have no area."""
+
+    tree: shapely.STRtree
+    numbers: np.ndarray  # the label of each polygon
+    shapes: dict[int, Shape]  # by label, in the same order
+    skipped: list[Shape]  # the points and lines of all layers
+    other_geometries: np.ndarray  # the points and lines of this layer
+
+
+@dataclass(frozen=True)
+class VectorFile:
+    """A GIS file with polygons, in map coordinates if the image is georeferenced, or else in pixels."""
+
+    file: Path
+
+    kind = "vector file"
+
+    def read_layer(self, image: Path | None) -> Layer:
+        """Read the features, in the coordinate system of an image."""
+        import_rasterio()
+        crs = (IN_QGIS if image is None else read_place(image)).crs
+        with named_errors(self.file, self.kind):
+            return _read_layer(self.file, self.file.stat().st_mtime_ns, crs)
+
+    def read(self, size: tuple[int, int], image: Path | None, below: Collection[int] = ()) -> StoredLabels:
+        """Rasterize the polygons, with 0 outside them. Smaller ones are on top, except for those `below`."""
+        rasterio = import_rasterio()
+        from rasterio.features import rasterize
+
+        georeference = IN_QGIS if image is None else read_place(image)
+        is_georeferenced = image is not None and read_georeference(image).has_place
+        labels, layer = np.zeros(size, np.int32), self.read_layer(image)
+        with named_errors(self.file, self.kind):
+            for each in [georeference, PIXELS] if is_georeferenced else [PIXELS, georeference]:
+                corners = each.place(np.array([[0, 0], [0, size[0]], [size[1], 0], size[::-1]]))
+                found = layer.tree.query(shapely.box(*corners.min(axis=0), *corners.max(axis=0)))
+                polygons, numbers = layer.tree.geometries[found], layer.numbers[found]
+                order = np.lexsort([found, -shapely.area(polygons), ~np.isin(numbers, list(below))])
+                if numbered := [(polygons[idx], numbers[idx]) for idx in order]:
+                    rasterize(numbered, out=labels, transform=rasterio.Affine(*each.transform))
+                if labels.any():
+                    return StoredLabels(labels, layer.shapes)
+        log_once(
+            logger,
+            self.file,
+            "%s has no polygon inside %s, and other images may be affected; check the coordinate systems",
+            self.file,
+            image,
+        )
+        return StoredLabels(labels, layer.shapes)
+
+
+@lru_cache(maxsize=4)
+def _read_layer(file: Path, _changed: int, crs: str | None) -> Layer:
+    """Read the polygons of the first layer that has some, in a CRS.
+
+    `_changed` is the modification time of the file, which invalidates the cache.
+    """
+    from rasterio.warp import transform
+
+    pyogrio = need("pyogrio", f"{VectorFile.kind}s need pyogrio: {HOW_TO_INSTALL}")
+    source = _to_geojson(file) if file.suffix.lower() == ".geojson" else file
+    skipped: list[Shape] = []
+    layer = Layer(shapely.STRtree([]), np.arange(0), {}, skipped, np.empty(0, object))
+    layers = [(idx, name, kind) for idx, (name, kind) in enumerate(pyogrio.list_layers(source)) if kind]
+    # Layers of the type "Unknown" may hold any shapes, so they come after those of polygons.
+    for idx, name, _ in sorted(layers, key=lambda each: "Polygon" not in each[2]):
+        meta, feature_ids, encoded, columns = pyogrio.raw.read(source, layer=idx, return_fids=True)
+        geometries, file_crs = shapely.from_wkb(encoded), meta["crs"]
+        fields = {key: values.tolist() for key, values in zip(meta["fields"], columns, strict=True)}
+        rows = range(len(geometries))
+        shapes = [Shape("", {key: _parse(values[row]) for key, values in fields.items()}) for row in rows]
+        dimensions = np.where(shapely.is_empty(geometries), -1, shapely.get_dimensions(geometries))
+        is_polygon, is_other = dimensions == 2, np.isin(dimensions, (0, 1))
+        skipped += compress(shapes, is_other)
+        if is_polygon.any() and layer.shapes:
+            text = "%s has several layers with polygons, so %s is skipped; export it to use it"
+            log_once(logger, ("layers", file, name), text, file, name)
+        elif is_polygon.any():
+            # GeoJSON without a CRS should have degrees, but may have pixels, or the CRS of the image.
+            has_degrees = (np.abs(shapely.total_bounds(geometries)) <= (180, 90, 180, 90)).all()
+            if crs and file_crs and (has_degrees or "4326" not in file_crs):
+                points = transform(file_crs, crs, *shapely.get_coordinates(geometries).T)
+                shapely.set_coordinates(geometries, np.column_stack(points))
+            numbers = _number_features(file, feature_ids)[is_polygon]
+            by_number = dict(zip(numbers.tolist(), compress(shapes, is_polygon), strict=True))
+            layer = Layer(
+                shapely.STRtree(geometries[is_polygon]), numbers, by_number, skipped, geometries[is_other]
+            )
+    return layer
+
+
+def _parse(value: Any) -> Any:
+    """Return the value of a field. GDAL turns nested properties into JSON text, which is parsed again."""
+    with suppress(ValueError):
+        return json.loads(value) if isinstance(value, str) and value.startswith(("{", "[")) else value
+    return value
+
+
+def _to_geojson(file: Path) -> Path | bytes:
+    """Return a source that GDAL can read. QuPath may export a plain list, and may nest its objects."""
+    text = read_text(file).lstrip()
+    if not text.startswith("[") and '"childObjects"' not in text:
+        return file if text.encode() == file.read_bytes() else text.encode()
+    content = json.loads(text)
+    features = _flatten(content if isinstance(content, list) else content.get("features", [content]))
+    return json.dumps({"type": "FeatureCollection", "features": list(features)}).encode()
+
+
+def _flatten(features: list[Any]) -> Iterator[Any]:
+    for feature in features:
+        children = (feature.get("properties") or {}).pop("childObjects", [])
+        yield feature
+        yield from _flatten(children)
+
+
+def _number_features(file: Path, feature_ids: np.ndarray) -> np.ndarray:
+    """Return the object number of each feature: the ID that GIS software shows, if a label map can hold it.
+
+    The label 0 is taken by the background, so IDs that start at 0, as in a shapefile, are increased by 1.
+    """
+    is_unique = len(np.unique(feature_ids)) == len(feature_ids)
+    if not is_unique or feature_ids.min() < 0 or feature_ids.max() >= np.iinfo(np.int32).max:
+        logger.info("objects are numbered from 1 in the order of the features in %s", file)
+        return np.arange(1, len(feature_ids) + 1)
+    if feature_ids.min() == 0:
+        text = "the number of an object is its feature ID in %s plus 1"
+        log_once(logger, "feature IDs", text, file, level=logging.INFO)
+        return feature_ids + 1
+    return feature_ids

@@ -1,0 +1,434 @@
+"""Pair images with files by name, then by frame number, and last by timestamp or position.
+
+An image may remain without a file, so a gap never shifts the later frames.
+"""
+
+import logging
+import os
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from os.path import basename, dirname
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from lib.files.pairing.kinds import (
+    DEPTH_WORD,
+    IMAGE_WORDS,
+    VIDEO_WORD,
+    without_kinds,
+    words_of,
+)
+from lib.files.pairing.names import match_names
+from lib.files.pairing.numbering import (
+    count_steps,
+    counter_of,
+    frame_interval,
+    frame_numbers,
+    has_gaps,
+    in_order,
+    numbers_of,
+    original_names,
+    read_numbers,
+    read_timestamps,
+)
+from lib.files.pairing.places import Claim, folder_of
+from lib.files.pairing.scenes import are_other_splits, count_shared, diverging_folders, keep_best, subject_of
+from lib.files.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
+from lib.files.pairing.titles import (
+    is_doubtful,
+    match_numbers,
+    read_all_numbers,
+    read_folder_numbers,
+    read_frame_numbers,
+    read_titles,
+)
+from lib.runtime.notices import log_once
+
+logger = logging.getLogger(__name__)
+
+# The largest distance between paired timestamps, in intervals between files. At 30 Hz, it is the 20 ms
+# of the TUM RGB-D benchmark. With a whole interval, the neighbor of a dropped file would take its place.
+_MAX_DELAY = 0.6
+_MAX_FRAMES_PER_FILE = 2  # Depth at a lower rate than this is too old for the frames in between.
+
+_IMAGE_FOLDER = re.compile(rf"(?i)(^|{re.escape(os.sep)})({'|'.join(IMAGE_WORDS)})(?![a-z])")
+_NUMBER = re.compile(r"\d+(?:\.\d+)?")
+_WHOLE_SECONDS = re.compile(r"(?<!\d)1\d{9}(?=[_-]\d)")  # of a Unix time with nanoseconds
+ANNOTATION_NUMBER = r"(?<=\d)\.\d"  # as in 0007.0.png
+
+
+class Rule(Enum):
+    """What a frame and its file have in common, from the most to the least reliable."""
+
+    NAME = "name"
+    NUMBER = "frame number"
+    TIME = "nearest timestamp"
+    POSITION = "position"
+
+
+class Match(NamedTuple):
+    """The files of an image, and the rule that found them."""
+
+    claims: list[Claim]
+    rule: Rule
+
+
+_Links = dict[Claim, tuple[list[Path], Rule]]  # the images of each file
+_Groups = Mapping[Path, Sequence[Claim]]  # see `group_claims`
+
+
+def pair_files(
+    images: Collection[Path],
+    claims: Sequence[Claim],
+    *,
+    others: Collection[Path] = (),
+    are_labels: bool = True,
+    by_order: bool = False,
+    is_one_video: bool = False,
+) -> dict[Path, Match]:
+    """Return the files of each image that has some.
+
+    Parameters
+    ----------
+    images : collection of Path
+        Images in any number of folders, or the result of `name_frames` for a video file.
+    claims : sequence of Claim
+        The files to choose from. None of them is opened.
+    others : collection of Path
+        The other images in the same folders. They keep their own files, so that an image gets the same files
+        alone as among others.
+    are_labels : bool
+        True for labels, of which an image may have one file per object, and False for depth or flow.
+    by_order : bool
+        True if sequences may also be paired by timestamp or position, or despite another title.
+    is_one_video : bool
+        True if the run has no other video, so that numbered folders of labels are objects.
+
+    Returns
+    -------
+    dict
+        The files that fit an image equally well are all listed, and images that fit a file equally well share
+        it. The caller decides whether that is an error.
+    """
+    if not images or not claims:
+        return {}
+    candidates = _without_other_versions([*images, *others], claims)
+    may_match = are_labels or not _have_disjoint_numbers(candidates, claims)
+    by_name = match_names(candidates, claims, are_labels=are_labels) if may_match else {}
+    links: _Links = {claim: (_prefer(owners, claim), Rule.NAME) for claim, owners in by_name.items()}
+    if len(links) < len(claims) or is_in_video_file(candidates[0]):
+        sequences = find_videos(candidates)
+        videos = [video for video in sequences if video.is_numbered]
+        groups = group_claims(claims, ANNOTATION_NUMBER if are_labels else "")
+        # depth_1.png fits left_1.jpg and right_1.jpg equally, so it belongs to the one that is given.
+        ignored = {each for each in others if any(map(str.isalpha, each.stem))}
+        if may_match:
+            _link_by_number(links, videos, groups, ignored, is_strict=not by_order)
+        if by_order and are_labels:  # The masks of all objects of a frame have one position.
+            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|(?<=\d)\D+")
+            _link_by_order(links, sequences, groups, ignored, may_be_sparse=True)
+        elif by_order:
+            _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
+    if by_order and are_labels:
+        _link_complete_folder(links, list(images), claims)
+    found: dict[Path, list[Claim]] = defaultdict(list)
+    may_cross_splits = by_order or not are_labels  # Ground truth of another split would spoil the scores.
+    for claim in filter(links.__contains__, claims):
+        for image in links[claim][0]:
+            if not are_other_splits(folder_of(image), dirname(claim.name)):
+                found[image].append(claim)
+            elif (may_cross_splits or is_in_video_file(image)) and claim.is_stated(dirname(claim.path)):
+                log_once(logger, "other split", "%s is in another split than its image %s", claim.file, image)
+                found[image].append(claim)
+    return {
+        image: _choose_files(image, found[image], links, are_labels, is_one_video)
+        for image in images
+        if image in found
+    }
+
+
+def log_pairs(pairs: Mapping[Path, Match]) -> None:
+    """Log the least certain pair, as a warning if its names raise a doubt, and count the unequal names."""
+    if not pairs:
+        return
+    image = max(pairs, key=lambda image: list(Rule).index(pairs[image].rule))
+    claims, rule = pairs[image]
+    n_guessed = sum(match.rule is not Rule.NAME for match in pairs.values())
+    text = f"paired {image} with {claims[0].file} by {rule.value}"
+    text += f"; {n_guessed} of {len(pairs)} not paired by name"
+    if rule is Rule.POSITION:
+        logger.warning("%s; the names differ, so the files are matched in order", text)
+    elif rule is not Rule.TIME and is_doubtful(image, claims[0], has_name=rule is Rule.NAME):
+        logger.warning("%s; their words differ, so check that they belong together", text)
+    elif n_guessed or len(pairs) > 1:  # The result of a single image names its files.
+        logger.info("%s", text)
+
+
+def group_claims(claims: Iterable[Claim], ending: str) -> _Groups:
+    """Group claims by their names without the regular expression `ending`, as paths for `find_videos`."""
+    groups = defaultdict(list)
+    for claim in claims:
+        folder, name = os.path.split(claim.name)
+        name = re.sub(f"({ending})$", "", name) + ".png" if ending else name + claim.file.suffix
+        groups[Path(folder, name)].append(claim)
+    return groups
+
+
+def match_sequences(
+    videos: Sequence[FrameSequence],
+    groups: _Groups,
+    images_of: Mapping[Claim, Sequence[Path]],
+    *,
+    is_strict: bool,
+    ignored: Collection[Path] = (),
+) -> Iterator[tuple[FrameSequence, FrameSequence]]:
+    """Yield each sequence in the result of `group_claims` with its video, given the pairs found so far."""
+    video_of, sequences = by_frame(videos), [each for each in find_videos(groups) if each.is_numbered]
+    titles = {groups[first][0]: title for first, title in read_titles(sequences).items()}
+    longer = [video for video in videos if len(video.frames) > 1]
+    closest = match_numbers(read_titles(longer or videos), titles, is_strict=is_strict)
+    taken = {video_of.get(image) for images in images_of.values() for image in images}
+    for sequence in sequences:
+        claims = [claim for name in sequence.frames for claim in groups[name]]
+        own = {video_of.get(image) for claim in claims for image in images_of.get(claim, ())}
+        if not own:
+            own = {video_of[first] for first in _prefer(closest.get(claims[0], []), claims[0])}
+            own = {video for video in own if video and not all(frame in ignored for frame in video.frames)}
+            own = own if own.isdisjoint(taken) else set()
+        if len(own) == 1 and (video := own.pop()):
+            yield sequence, video
+
+
+def _have_disjoint_numbers(images: Sequence[Path], claims: Sequence[Claim]) -> bool:
+    """Return True if all images are numbered, and no file has one of their numbers, as with timestamps."""
+    own = [{*map(float, _NUMBER.findall(_WHOLE_SECONDS.sub("", image.stem)))} for image in images]
+    constant = set.intersection(*own)  # The number of a camera identifies no frame.
+    own = [each - constant for each in own]
+    numbers = {float(number) for claim in claims for number in _NUMBER.findall(claim.name)}
+    return all(own) and numbers.union(map(int, numbers)).isdisjoint(set().union(*own))
+
+
+def _without_other_versions(images: Sequence[Path], claims: Sequence[Claim]) -> list[Path]:
+    """Skip depth/a.png if there is an images/a.png, unless its folder is a scene that has files."""
+    if len({*map(dirname, images)}) == 1:
+        return list(images)
+    folders = {image: folder_of(image) for image in images}
+    root = os.path.commonpath(set(folders.values()))
+    preferred = {folder for folder in folders.values() if _IMAGE_FOLDER.search(folder[len(root) :])}
+    names = {words_of(image.stem) for image in images if folders[image] in preferred}
+    scenes = {name for claim in claims for name in dirname(claim.name).removeprefix(root).split(os.sep)}
+    scenes |= {without_kinds(name) for name in scenes}
+    for folder in set(folders.values()):
+        if scenes.intersection([*filter(subject_of, folder[len(root) :].split(os.sep))][-1:]):
+            preferred.add(folder)
+    return [image for image in images if folders[image] in preferred or words_of(image.stem) not in names]
+
+
+def _prefer(images: list[Path], claim: Claim) -> list[Path]:
+    """Return the likeliest of the images that fit a file equally, such as left/1.png and depth/1.png."""
+    if len(images) <= 1:
+        return images
+    root = os.path.commonpath([*map(folder_of, images)])
+    folders, ranks = dirname(claim.name).removeprefix(root).split(os.sep), {}
+    for image in images:
+        below = folder_of(image)[len(root) :]
+        n_depth_words = len(DEPTH_WORD.findall(f"{below} {image.stem}"))
+        ranks[image] = (
+            basename(folder_of(image)) in folders,
+            bool(_IMAGE_FOLDER.search(below)),
+            -n_depth_words,
+        )
+    return keep_best(ranks)
+
+
+def _choose_files(
+    image: Path, claims: list[Claim], links: _Links, are_labels: bool, is_one_video: bool
+) -> Match:
+    """Keep the files with the most reliable rule and the closest folder, and among them the equal names."""
+    if len(claims) == 1:
+        return Match(claims, links[claims[0]][1])
+    rule = min((links[claim][1] for claim in claims), key=list(Rule).index)
+    folders = {claim: dirname(claim.name) for claim in claims if links[claim][1] is rule}
+    if is_one_video:
+        folders = {claim: _without_object(folder, image) for claim, folder in folders.items()}
+    words = words_of(folder_of(image))
+    closeness = {claim: count_shared(words, words_of(folder)) for claim, folder in folders.items()}
+    rivals = defaultdict(list)  # Labels in another folder or format may be other objects, or alternatives.
+    for claim in keep_best(closeness):
+        rivals[(claim.place, claim.file.parent, claim.file.suffix) if are_labels else ()].append(claim)
+    kept = []
+    for group in rivals.values():
+        names = {claim: (*Path(claim.name).parts[-2:], Path(claim.name).stem) for claim in group}
+        kept += [claim for claim in group if image.stem in names[claim]] or group
+    return Match(kept, rule)
+
+
+def _without_object(folder: str, frame: Path) -> str:
+    """Drop a last folder such as 002 or cell_2, which shares at most a number with the path of a video."""
+    ours, theirs = diverging_folders(folder_of(frame), folder)
+    last = next(filter(subject_of, reversed(theirs)), folder)
+    name, own = basename(last), [*map(basename, ours)]
+    shared = set(words_of(name)).intersection(words_of(" ".join(own)))
+    is_video = name in own or VIDEO_WORD.search(name) or len(shared) > 1 or any(map(str.isalpha, shared))
+    return folder if is_video or not shared else dirname(last)
+
+
+def _link_by_number(
+    links: _Links, videos: list[FrameSequence], groups: _Groups, ignored: set[Path], *, is_strict: bool
+) -> None:
+    """Link the files and frames with equal numbers, if neither of their sequences has a link yet."""
+    video_of, sequences = by_frame(videos), [each for each in find_videos(groups) if each.is_numbered]
+    for read in (read_all_numbers, read_frame_numbers, read_folder_numbers):
+        unused = [each for each in sequences if not any(groups[name][0] in links for name in each.frames)]
+        taken = {video_of.get(image) for images, _ in links.values() for image in images}
+        if not unused or taken.issuperset(videos):
+            return
+        free = {claim for each in unused for name in each.frames for claim in groups[name]}
+        files = {claim: numbered for name, numbered in read(sequences).items() for claim in groups[name]}
+        for claim, images in match_numbers(read(videos), files, is_strict=is_strict).items():
+            images = _prefer(images, claim)
+            images = [image for image in images if image not in ignored] or images
+            if claim in free and len(images) == 1 and video_of[images[0]] not in taken:
+                links[claim] = images, Rule.NUMBER
+
+
+def _link_by_order(
+    links: _Links, videos: list[FrameSequence], groups: _Groups, ignored: set[Path], *, may_be_sparse: bool
+) -> None:
+    """Replace the links of the sequences in which timestamps or positions pair more frames."""
+    images_of = {claim: images for claim, (images, _) in links.items()}
+    matched = list(match_sequences(videos, groups, images_of, is_strict=False, ignored=ignored))
+    # A video file takes the only sequence despite its title, as clip_small.mp4 takes the files of clip.mp4.
+    is_forced = not matched and any(is_in_video_file(each.frames[0]) for each in videos)
+    if is_forced and len(sequences := find_videos(groups)) == 1:
+        matched = [(sequences[0], videos[0])]
+    # Labels of only some frames count like a sequence that has a file for each frame, or else from 0.
+    complete: list[tuple[str, ...]] = []
+    chosen: list[tuple[str, ...]] = []  # the numbers in `complete` that the frames got
+    for files, video in sorted(matched, key=lambda each: -len(each[0].frames)):
+        numbers = [*map(numbers_of, files.frames)]
+        if may_be_sparse and set(numbers) <= set(complete) and len(chosen) == len(video.frames):
+            indices = [*map({number: idx for idx, number in enumerate(numbers)}.get, chosen)]
+        elif is_in_video_file(video.frames[0]):
+            indices, rule = _align_with_video_file([int(frame.name) for frame in video.frames], files.frames)
+            rule = Rule.POSITION if is_forced else rule
+            if may_be_sparse and None in indices:
+                continue
+        else:
+            n_paired = sum(groups[name][0] in links for name in files.frames)
+            indices, rule = align(video.frames, files.frames, n_paired)
+            if len(indices) - indices.count(None) <= max(n_paired, rule is Rule.POSITION):
+                continue  # The position of a single file is not evidence.
+        if None not in indices:
+            complete, chosen = numbers, [numbers[idx] for idx in indices if idx is not None]
+        links |= {claim: ([], rule) for name in files.frames for claim in groups[name]}
+        for frame, idx in zip(video.frames, indices, strict=True):
+            for claim in () if idx is None else groups[files.frames[idx]]:
+                links[claim][0].append(frame)
+
+
+def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequence[Claim]) -> None:
+    """Link by position if a named folder has the masks of as many frames as are read, with other numbers.
+
+    Masks with equal numbers are the objects of one frame. Names that match are a coincidence only if the
+    masks count from 0 or 1.
+    """
+    groups = defaultdict(list)
+    for claim in claims:
+        if claim.file.parent == Path(claim.place) and not claim.image_paths:
+            name = re.sub(f"{ANNOTATION_NUMBER}$", "", claim.file.stem)
+            groups[Path("_".join(_NUMBER.findall(name) or [name]) + ".png")].append(claim)
+    if len(groups) != len(frames):
+        return
+    names = in_order(groups)
+    numbers = counter_of(names)
+    is_counted = numbers in (list(range(len(names))), list(range(1, len(names) + 1)))
+    if (links and not is_counted) or (numbers and numbers == counter_of(frames)):
+        return
+    frame_of = {claim: frame for name, frame in zip(names, frames, strict=True) for claim in groups[name]}
+    unused = frame_of.keys() - links.keys()
+    if len(unused) < len(frame_of) and len({frame_of[claim] for claim in unused}) == len(frames):
+        return  # The folder also holds the masks of another video.
+    if unused or any(links[claim][0] != [frame] for claim, frame in frame_of.items()):
+        links.clear()
+        links |= {claim: ([frame], Rule.POSITION) for claim, frame in frame_of.items()}
+
+
+def align(frames: Sequence[Path], files: Sequence[Path], n_paired: int) -> tuple[list[int | None], Rule]:
+    """Return the index of each frame's file by timestamp or position, if `n_paired` have equal numbers."""
+    # Each of these lists has two entries: one for the frames, and one for the files.
+    names = [original_names(frames), original_names(files)]
+    times = [read_timestamps(each) for each in names]
+    counters = [frame_numbers(read_numbers(each)) for each in names]
+    nearest: list[int | None] = [None] * len(frames)
+    if times[0] is not None and times[1] is not None:
+        nearest = find_nearest(times[0], times[1])
+    n_paired = max(n_paired, len(frames) - nearest.count(None))
+    if n_paired < len(frames) == len(files):
+        is_plausible = _is_renumbered(*counters) if n_paired else _has_same_gaps(counters, times)
+        if is_plausible:
+            return list(range(len(files))), Rule.POSITION
+    return nearest, Rule.TIME
+
+
+def _align_with_video_file(positions: Sequence[int], files: Sequence[Path]) -> tuple[list[int | None], Rule]:
+    """Return the index of the file for the frames at some `positions` of a video file.
+
+    The frames are numbered like the files, from 0 or from 1. If the files do not show which of the two
+    applies, no frame is paired.
+    """
+    numbers, n_frames = counter_of(files), len(positions)
+    every = positions[1] if n_frames > 1 else len(files)
+    if n_frames in (len(files), len(files[::every])) and not (numbers and has_gaps(numbers)):
+        rule = Rule.NUMBER if numbers and numbers[0] <= 1 else Rule.POSITION
+        return list(range(n_frames) if len(files) == n_frames else positions), rule
+    indices = {}
+    if numbers:
+        first, n_spanned = min(numbers[0], 1), positions[-1] + 1
+        n_lacking = n_spanned - (numbers[-1] - first + 1)  # at the end; negative for surplus files
+        if first == 0:  # Files that end much earlier are likely to have another frame rate.
+            is_aligned = n_lacking <= max(2, n_spanned / 10)
+        else:  # Without a file for the last frame, the file with the number 0 may be the missing one.
+            is_aligned = n_lacking <= 0 and (numbers[0] == 1 or -n_lacking < every)
+        if is_aligned:
+            indices = {number - first: idx for idx, number in enumerate(numbers)}
+    return [indices.get(position) for position in positions], Rule.NUMBER
+
+
+def find_nearest(frame_times: np.ndarray, file_times: np.ndarray) -> list[int | None]:
+    """Return the index of the nearest file for each frame, or None if no file is near; times are sorted."""
+    nearest = np.searchsorted((file_times[1:] + file_times[:-1]) / 2, frame_times)
+    delays = np.abs(file_times[nearest] - frame_times)
+    interval = min(frame_interval(file_times), _MAX_FRAMES_PER_FILE * frame_interval(frame_times))
+    is_near = delays <= (_MAX_DELAY * interval if np.isfinite(interval) else 0)
+    # A file with exactly the timestamp of one frame does not belong to any other frame.
+    is_near &= (delays == 0) | ~np.isin(nearest, nearest[delays == 0])
+    return [idx if is_paired else None for idx, is_paired in zip(nearest.tolist(), is_near, strict=True)]
+
+
+def _is_renumbered(frames: list[int] | None, files: list[int] | None) -> bool:
+    """Return True if files count the frames from 0 or 1, so that equal numbers are a coincidence.
+
+    FFmpeg counts from 1 and Python from 0, and `enumerate` ignores that only every tenth frame was kept.
+    """
+    if not frames or not files or files[0] > 1 or files != list(range(files[0], files[0] + len(files))):
+        return False
+    if 2 * len(set(frames) & set(files)) < len(frames):
+        return True
+    if has_gaps(frames):
+        return False
+    return frames[0] <= 1 if frame_interval(frames) == 1 else len(frames) > 2
+
+
+def _has_same_gaps(counters: Sequence[list[int] | None], times: Sequence[np.ndarray | None]) -> bool:
+    """Return False if the numbers or timestamps of frames and files show gaps at different positions."""
+    if times[0] is not None and times[1] is not None:
+        return count_steps(times[0]) == count_steps(times[1])
+    if times[1] is not None or not counters[1] or not has_gaps(counters[1]):
+        return True
+    frames = counters[0] if times[0] is None else times[0]
+    return frames is not None and count_steps(frames) == count_steps(counters[1])

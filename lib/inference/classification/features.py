@@ -1,0 +1,145 @@
+"""Segment an image file, and compute the features by which its superpixels are classified."""
+
+import logging
+import math
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from scipy.sparse import csr_array
+
+from lib.datasets.channels import ChannelFiles, ValueFile
+from lib.datasets.sources import Sources, read_inputs
+from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
+from lib.files.reading import StoredImage
+from lib.files.values import read_bands
+from lib.inference.classification.bit_depths import BitDepth
+from lib.inference.jobs import count_pixels
+from lib.pipeline.plan import choose_factor
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.preprocessing.masks import paste_values
+from lib.pipeline.preprocessing.resampling import upsample_cells
+from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.runtime.errors import InputError
+from lib.runtime.memory import check_memory
+from lib.runtime.notices import log_once, working_on
+from lib.runtime.signals import stop_flag
+from lib.segmenter import Segmenter, segment_with_maps
+from lib.superpixels import Superpixels
+
+logger = logging.getLogger(__name__)
+
+# Peak memory per pixel of the image, per pixel after downsampling, and per superpixel
+_IMAGE_BYTES, _DOWNSAMPLED_BYTES, _SPIXEL_BYTES = 60, 300, 12_000
+
+
+class DescribedImage(NamedTuple):
+    """The superpixels of the valid pixels of an image, with what classifying and measuring need."""
+
+    regions: Superpixels
+    features: np.ndarray  # (S, F)
+    boundaries: np.ndarray  # (H, W), uint8: probability of a boundary, times 255
+    bands: Mapping[int, np.ndarray]  # see `read_bands`
+    has_nodata: bool
+
+
+@dataclass
+class FeatureReader:
+    """Describe image files, all of which must have the same bands. Gray counts as RGB."""
+
+    segmenter: Segmenter
+    spixel_size: float
+    reader: ImageReader
+    _first: tuple[Path, str] | None = None  # the first image, and its bands in words
+    _depths: dict[int, BitDepth] = field(default_factory=dict)  # of the first image and of its extra files
+
+    def check_memory(self, files: Iterable[Path]) -> None:
+        """Raise an InputError if an image is too large, before it is read."""
+        model, size = self.segmenter.model, self.spixel_size
+        for file in filter(count_pixels, files):
+            shape = read_image_shape(file)
+            factor = choose_factor(model, shape, size)
+            n_bytes = _IMAGE_BYTES + _DOWNSAMPLED_BYTES / factor**2 + _SPIXEL_BYTES / size**2
+            check_memory(
+                n_bytes * math.prod(shape), f"classifying {file}", "split it, or raise `spixel_size`"
+            )
+
+    def __call__(self, file: Path, extra: Any = None) -> DescribedImage:
+        with stop_flag.raises_at_once(), working_on(file):
+            inputs = read_inputs(Sources(file, self.reader, extra=extra))
+            if inputs.valid is not None and not inputs.valid.any():
+                raise InputError(f"{file} has only transparent or nodata pixels")
+            # Transparent pixels are masked, because a white margin would create objects along its edge.
+            picture = self.segmenter.prepare(replace(inputs, mask=inputs.valid))
+            opacity = inputs.image.opacity
+            if opacity is not None and np.mean((opacity > 0) & (opacity < 1)) > 0.5:
+                text = "%s is translucent; if its alpha channel is a band, give `bands` 1 2 3 `extra_bands` 4"
+                log_once(logger, "translucent", text, file)
+            # Each image has its own scaling, but absolute intensities often define a class.
+            whole = self.reader.read_whole(file)
+            bands, factor = whole.split_bands(), self._find_factor(0, file, whole)
+            stored = [(each, factor) for each in bands.values()] * (3 if len(bands) == 1 else 1)
+            extras = []
+            if picture.extra is not None:
+                factors = self._find_extra_factors(extra, picture.shape, factor)
+                extras = list(zip(np.moveaxis(picture.extra, 2, 0), factors, strict=False))
+            self._check_bands(file, len(stored), len(extras))
+            regions, learned, boundaries = self.segment(picture)
+            channels = [*((each, 1) for each in np.moveaxis(picture.rgb, 2, 0)), *stored, *extras]
+            measures = regions.mean_of, regions.std_of
+            statistics = [scale * measure(each) for each, scale in channels for measure in measures]
+            features = np.column_stack([*learned, *statistics])
+            return DescribedImage(regions, features, boundaries, bands, inputs.inside is not None)
+
+    def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
+        """Return superpixels, the mean (S,) of each learned feature, and the boundary map (H, W)."""
+        regions, learned, boundaries, window = segment_with_maps(self.segmenter, picture, self.spixel_size)
+        labels = regions.labels if window is None else regions.labels[window]
+        rows, cols = (np.arange(length, dtype=np.int32) // regions.reduced_by for length in labels.shape)
+        pairs = labels.ravel() - OUTSIDE, (rows[:, None] * learned.shape[2] + cols).ravel()
+        overlaps = csr_array((np.ones(labels.size, np.float32), pairs))  # superpixels by cells
+        means = [((overlaps @ each.ravel())[1:] / regions.sizes).astype(np.float32) for each in learned]
+        boundaries = upsample_cells(255 * boundaries[..., None], regions.reduced_by, labels.shape)
+        boundaries = np.rint(boundaries[..., 0]).astype(np.uint8)
+        return regions, means, paste_values(boundaries, 0, window=window, shape=picture.shape)
+
+    def _find_factor(self, idx: int, file: Path, stored: StoredImage) -> float:
+        """Return the factor to the scale of the first image, or from `idx` 1 on, of its extra files."""
+        depth = BitDepth.of(file, stored)
+        return depth.factor_to(self._depths.setdefault(idx, depth))
+
+    def _find_extra_factors(self, extra: ChannelFiles, shape: tuple[int, int], own: float) -> list[float]:
+        """Return the factor of each extra channel. `own` is the factor of the bands of the image."""
+        factors = []
+        for idx, (source, values) in enumerate(extra.read_unresized(shape), start=1):
+            factor = own if source.path == extra.image else 1
+            if isinstance(source, ValueFile) and source.path != extra.image and is_image(source.path):
+                factor = self._find_factor(idx, source.path, DEFAULT_READER.read_whole(source.path))
+            factors += values.shape[2] * [factor]
+        return factors
+
+    def _check_bands(self, file: Path, n_bands: int, n_extra: int) -> None:
+        found = "1 or 3 bands" if n_bands == 3 else f"{n_bands} bands"
+        found += f" and {n_extra} extra channels" if n_extra else ""
+        self._first = self._first or (file, found)
+        first, expected = self._first
+        if found != expected:
+            raise InputError(
+                f"{file} has {found}, but {first} has {expected}; all images need the same bands"
+            )
+
+
+def choose_bands(reader: ImageReader, file: Path) -> ImageReader:
+    """Select the first bands for the superpixels, if neither the user nor a file names the colors."""
+    if reader.bands is not None:
+        return reader
+    with suppress(InputError):  # If the file is damaged, `read_bands` says so.
+        reader.read(file)
+        return reader
+    bands = tuple(read_bands(file))[:3]
+    text = "classes use all bands of %s, and superpixels use %s; `bands` selects others for these"
+    logger.info(text, file, " ".join(map(str, bands)))
+    return reader._replace(bands=bands)

@@ -1,0 +1,171 @@
+"""Apply a classifier to image files, and write their masks, objects, overlays and tables."""
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack
+from itertools import product
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from scipy import ndimage
+from tqdm import tqdm
+
+from lib.files.areas import read_pixel_areas
+from lib.files.atomic import atomic_path, check_distinct, real_path
+from lib.files.gdal import is_geotiff
+from lib.files.ground_truth.legends import BACKGROUND
+from lib.files.images import ImageReader
+from lib.inference.classification.classes import Classes
+from lib.inference.classification.features import DescribedImage, FeatureReader
+from lib.inference.classification.fitting import Classifier
+from lib.inference.classification.objects import NO_SPLIT, CountingRule, find_objects
+from lib.inference.jobs import ImageJob
+from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend, label_colors
+from lib.outputs.tables import Table, average, write_table
+from lib.outputs.writing import MAX_PNG_LABEL, write_labels, write_outlines, write_picture
+from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.runtime.errors import InputError, RunError
+from lib.runtime.notices import RESULT, hides_progress
+from lib.superpixels import Superpixels
+
+logger = logging.getLogger(__name__)
+
+
+class Prediction(NamedTuple):
+    """The classes and the objects of an image."""
+
+    indices: np.ndarray  # (H, W), int32: index of the class, or `OUTSIDE` at invalid pixels
+    objects: np.ndarray  # (H, W), int32: objects from 0, class by class, or `OUTSIDE`
+    object_classes: list[str]
+    n_objects: list[int]  # of each class; for the background, its connected regions
+    n_specks: list[int]
+
+
+def check_outputs(jobs: Sequence[ImageJob], out_dir: Path, label_files: Sequence[Path]) -> None:
+    """Raise an InputError if an output could replace the ground truth. A GeoPackage only gets a new layer."""
+    outputs = [path for job in jobs for path in job.files.paths if path.suffix.lower() != ".gpkg"]
+    for job, folder, suffix in product(jobs, ("masks", "objects"), (".png", ".tif")):
+        outputs.append(out_dir / folder / job.overlay.relative_to(out_dir / "overlays").with_suffix(suffix))
+    distinct = set(map(real_path, outputs))
+    check_distinct(product(label_files, ["the ground truth"]), product(distinct, ["an output"]))
+
+
+def classify_images(
+    reader: FeatureReader,
+    classifier: Classifier,
+    classes: Classes,
+    jobs: Sequence[ImageJob],
+    out_dir: Path,
+    model_name: str,
+) -> None:
+    """Write the files of each image, and both tables. An unreadable image is skipped."""
+    root = os.path.commonpath([job.image.absolute().parent for job in jobs])
+    of_classes, of_objects, n_specks = {}, {}, np.zeros(len(classes.names), int)
+    for job in tqdm(jobs, "classifying", unit="image", disable=hides_progress()):
+        try:
+            image = reader(job.image, job.extra)
+            prediction = _predict(classifier, classes, image)
+            name = Path(os.path.relpath(job.image, root)).as_posix()
+            _write_files(prediction, classes, image, job, out_dir, model_name, reader.reader)
+            of_classes[name], of_objects[name] = _measure(
+                prediction, classes, image, job.image, reader.reader
+            )
+            n_specks += prediction.n_specks
+            del image, prediction  # The next image needs their memory.
+        except InputError as error:
+            logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+    for idx, rule in classifier.rules.items():
+        effect = "count as one" if rule.prominence == NO_SPLIT else "are separated"
+        text = "%s: touching objects %s; %d specks below %.1f pixels are not counted, see `min_object_area`"
+        logger.info(text, classes.names[idx], effect, n_specks[idx], rule.min_area)
+    if of_classes:
+        write_table(of_classes, out_dir / "classes.csv")
+        write_table(of_objects, out_dir / "objects.csv")
+        n_objects = sum(len(table["label"]) for table in of_objects.values())
+        logger.info("%d objects are listed in %s", n_objects, out_dir / "objects.csv")
+        text = "%d images classified; masks, overlays and classes.csv are in %s"
+        logger.log(RESULT, text, len(of_classes), out_dir)
+    if len(of_classes) < len(jobs):
+        raise RunError(f"{len(jobs) - len(of_classes)} of the images failed")
+
+
+def _predict(classifier: Classifier, classes: Classes, image: DescribedImage) -> Prediction:
+    predicted = classifier.forest.predict(image.features)
+    indices = np.append(predicted, OUTSIDE).astype(np.int32)[image.regions.labels]
+    result = Prediction(indices, np.full_like(indices, OUTSIDE), [], [], [])
+    for idx, name in enumerate(classes.names):
+        rule = classifier.rules.get(idx, CountingRule())
+        objects, n_specks = find_objects(indices == idx, image.boundaries, rule)
+        result.n_objects.append(int(objects.max()))
+        result.n_specks.append(n_specks)
+        if idx in classes.foreground:
+            np.copyto(result.objects, objects + (len(result.object_classes) - 1), where=objects > 0)
+            result.object_classes.extend(result.n_objects[-1] * [name])
+    return result
+
+
+def _measure(
+    prediction: Prediction, classes: Classes, image: DescribedImage, file: Path, reader: ImageReader
+) -> tuple[Table, Table]:
+    """Return the rows of classes.csv and of objects.csv."""
+    indices, objects, names, *_ = prediction
+    areas = read_pixel_areas(file, indices.shape, spacing=reader.pixel_spacing)
+    # A margin of nodata or transparent pixels cuts objects as the border of the image does.
+    is_interior = ndimage.binary_erosion(ndimage.binary_fill_holes(indices != OUTSIDE))
+    bands = {f"mean_{band}": each for band, each in image.bands.items()}
+    rows, cols = np.broadcast_arrays(*np.indices(indices.shape, sparse=True))
+    of_classes = {
+        "class": classes.names,
+        "value": classes.values,
+        **areas.measure(indices, len(classes.names)),
+        "n_objects": prediction.n_objects,
+        **average(indices, len(classes.names), bands),
+    }
+    of_objects = {
+        "label": range(1, len(names) + 1),
+        "class": names,
+        **areas.measure(objects, len(names)),
+        **average(objects, len(names), {"centroid_x": cols, "centroid_y": rows, **bands}),
+        "touches_border": np.isin(range(len(names)), objects[~is_interior]),
+    }
+    return of_classes, of_objects
+
+
+def _write_files(
+    prediction: Prediction,
+    classes: Classes,
+    image: DescribedImage,
+    job: ImageJob,
+    out_dir: Path,
+    model_name: str,
+    reader: ImageReader,
+) -> None:
+    """Write all files of an image, or none. A map is a PNG file unless it needs the features of TIFF."""
+    indices, objects, names, *_ = prediction
+    numbers, image_rgb = np.arange(len(classes.names)), image.regions.image_rgb
+    colors = np.rint(label_colors(numbers)).astype(int).tolist()
+    palette = dict(zip(classes.values, colors, strict=True)) | {BACKGROUND: [0, 0, 0]}
+    tinted = np.where(np.isin(indices, classes.foreground), indices, OUTSIDE)
+    overlay = draw_label_colors(image_rgb, tinted, numbers)
+    overlay = draw_boundaries(overlay, objects, color=(255, 255, 255), width=1)
+    overlay = draw_legend(overlay, {classes.names[idx]: colors[idx] for idx in classes.foreground})
+    is_tiff = image.has_nodata or is_geotiff(job.image) or max(classes.values) > MAX_PNG_LABEL
+    mask = np.array([*classes.values, OUTSIDE if is_tiff else BACKGROUND], np.int32)[indices]
+    name = job.overlay.relative_to(out_dir / "overlays")
+    with ExitStack() as stack:
+
+        def open_file(path: Path, *, as_tiff: bool = False) -> Path:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            return stack.enter_context(atomic_path(path.with_suffix(".tif") if as_tiff else path))
+
+        write_picture(overlay, open_file(job.overlay))
+        to = open_file(out_dir / "masks" / name, as_tiff=is_tiff)
+        write_labels(mask, job.image, model_name, to, palette)
+        to = open_file(out_dir / "objects" / name, as_tiff=is_tiff or len(names) > MAX_PNG_LABEL)
+        write_labels(objects + 1, job.image, model_name, to)
+        if outlines := job.files.outlines:
+            regions = Superpixels(objects, image_rgb, len(names))
+            of_objects = [(name, colors[classes.names.index(name)]) for name in names]
+            write_outlines(regions, job.image, 0, outlines, open_file(outlines), reader, of_objects)

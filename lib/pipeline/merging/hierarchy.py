@@ -1,0 +1,204 @@
+"""Third stage of the pipeline: merge the fine regions into a hierarchy, and refine one of its levels."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from lib.pipeline.encoding.encoder import PixelMaps
+from lib.pipeline.merging.doubling import Doubling
+from lib.pipeline.merging.merge_cost import MergeCost
+from lib.pipeline.merging.merge_tree import MergeTree, merge_graph
+from lib.pipeline.merging.refinement import settle_borders
+from lib.pipeline.merging.upsampling import upsample_labels
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.preprocessing.masks import Quotas
+from lib.pipeline.regions.connectivity import (
+    OUTSIDE,
+    enforce_count,
+    fill_from_neighbors,
+    find_components,
+    find_fragments,
+    label_of_regions,
+    number_by_first,
+)
+from lib.pipeline.regions.region_graph import RegionGraph, rebuild_graph
+from lib.pipeline.regions.stacking import Stack
+from lib.runtime.errors import InputError
+
+
+@dataclass(frozen=True, eq=False)
+class Hierarchy:
+    """Superpixel hierarchy of an image, shared by all of its levels.
+
+    The graph and the tree are computed on first access, because a single level does not need them.
+    """
+
+    image_rgb: np.ndarray  # (H, W, 3), uint8: the image as it was segmented, with its contrast stretched
+    _graph: RegionGraph  # before boundary refinement and upsampling
+    _leaves: np.ndarray | None = None  # the regions of that graph afterwards, if pixels have moved
+    _refined: np.ndarray | None = None  # (n_regions,): superpixel of each region at the refined level
+    _within: np.ndarray | None = None
+    _factor: int = 1
+    _doubling: Doubling | None = None  # upsamples `_leaves`, if they are still downsampled
+    _mask: np.ndarray | None = None
+    _merge_cost: MergeCost | None = None
+
+    @property
+    def n_clustered(self) -> int:
+        """Number of fine regions that the clustering found."""
+        return len(self._graph.sizes)
+
+    @cached_property
+    def graph(self) -> RegionGraph:
+        """Adjacency graph of the fine regions, at the size of the image."""
+        graph, leaves = self._graph, self._leaves
+        if leaves is not None:
+            if self._doubling is not None:
+                leaves = _upsample_nested(self._doubling, leaves, self._refined, self._mask)
+                graph = graph._replace(thin_width=self._factor * graph.thin_width)
+            if self._mask is not None:
+                leaves = np.where(self._mask, leaves, np.int32(OUTSIDE))
+            graph = rebuild_graph(graph, leaves, self._refined, self._within, self._factor)
+        return graph._replace(contours=None, extra_contours=None)
+
+    @cached_property
+    def tree(self) -> MergeTree:
+        """Order in which the fine regions merge."""
+        return merge_graph(self.graph, cost_function=self._merge_cost)
+
+    def cut(self, n_spixels: int) -> np.ndarray:
+        """Return the label map of exactly `n_spixels` superpixels; see `Superpixels.at`."""
+        if n_spixels < 1:
+            raise InputError(f"{n_spixels} is not a number of superpixels", parameter="n_spixels")
+        tree = self.tree
+        if n_spixels < tree.n_pieces:
+            raise InputError(
+                f"the mask is in {tree.n_pieces} parts, which need at least {tree.n_pieces} superpixels, but "
+                f"{n_spixels} are requested"
+            )
+        if n_spixels <= tree.n_leaves:
+            return tree.cut(n_spixels)
+        try:  # possible if cells have few pixels each
+            return enforce_count(tree.leaves, n_spixels)
+        except ValueError as error:
+            raise InputError(str(error)) from error
+
+
+def build_hierarchies(
+    batch: Sequence[PixelMaps], stack: Stack, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None
+) -> Iterator[tuple[np.ndarray, Hierarchy]]:
+    """Merge the regions of each image to `n_spixels` superpixels, refine their boundaries, and upsample them.
+
+    `merge_cost` replaces the default cost. Boundaries are only refined under a boundary map.
+    Yields the label map of each image, (H, W) int32, and the hierarchy of which it is a level.
+    """
+    plan, regions, leaves = batch[0].plan, None, None
+    if graph.contours is not None or (plan.factor == 1 and plan.quotas is None):
+        regions = _merge_regions(
+            graph, n_spixels, plan.quotas and plan.quotas.downsample(plan.factor), merge_cost
+        )
+        if graph.contours is not None:
+            leaves = settle_borders(graph, regions, graph.columns.position, stack.period)
+    for idx, (indices, own_graph) in enumerate(stack.split(graph)):
+        own_regions = own_leaves = None
+        if regions is not None and np.ptp(regions[indices]) < n_spixels < len(own_graph.sizes):
+            own_regions = regions[indices] - regions[indices.start]
+            own_leaves = None if leaves is None else leaves[stack.rows(idx)] - indices.start
+        yield _upsample(batch[idx], own_graph, own_leaves, own_regions, n_spixels, merge_cost)
+
+
+def _upsample(
+    maps: PixelMaps,
+    graph: RegionGraph,
+    leaves: np.ndarray | None,
+    refined: np.ndarray | None,
+    n_spixels: int,
+    merge_cost: MergeCost | None,
+) -> tuple[np.ndarray, Hierarchy]:
+    """Return the label map and the hierarchy of one image; see `Hierarchy` for `leaves` and `refined`."""
+    picture, factor, doubling = maps.picture, maps.factor, None
+    if factor > 1:
+        leaves = graph.leaves if leaves is None else leaves
+        if maps.plan.doubles_labels:
+            # The hierarchy upsamples again later, when the caller may have overwritten its channels.
+            extra = None if maps.steps is None else np.array(picture.extra)
+            small = Picture(maps.small.rgb, maps.small.extra)
+            doubling = Doubling(Picture(picture.rgb, extra), small, factor, graph.contours, maps.steps)
+        else:
+            leaves = upsample_labels(leaves, maps.small.rgb, picture.rgb, factor)
+    hierarchy = Hierarchy(
+        picture.rgb, graph, leaves, refined, picture.within, factor, doubling, picture.mask, merge_cost
+    )
+
+    # Mask constraints and joint bilateral upsampling need repairs that only the hierarchy makes.
+    needs_repair = factor > 1 and (doubling is None or picture.within is not None)
+    if refined is None or needs_repair:
+        return _cut_at_full_size(hierarchy, n_spixels, maps.plan.quotas)
+    labels = np.append(refined, np.int32(OUTSIDE))[graph.leaves if leaves is None else leaves]
+    if leaves is None:  # No pixel has moved, so the labels are still numbered by their first pixel.
+        return labels, hierarchy
+    if doubling is not None:
+        labels = _upsample_superpixels(doubling, labels, picture.mask)
+    if doubling is None or picture.mask is None:
+        return number_by_first(labels), hierarchy
+    # Details of the mask that vanish in the downsampled image can still split or remove a superpixel.
+    components = find_components(labels)
+    is_intact = np.array_equal(np.sort(components.labels), np.arange(n_spixels))
+    if is_intact:
+        return components.leaves, hierarchy
+    return _cut_at_full_size(hierarchy, n_spixels, maps.plan.quotas)
+
+
+def _merge_regions(
+    graph: RegionGraph, n_spixels: int, quotas: Quotas | None, merge_cost: MergeCost | None
+) -> np.ndarray:
+    """Return the superpixel of each region. Parts of a mask that downsampling joins add up their quotas."""
+    counts: int | np.ndarray = n_spixels
+    if quotas is not None and len(quotas.counts) > 1:
+        parts = find_components(np.minimum(graph.leaves, 0)).leaves
+        counts = np.bincount(parts[tuple(quotas.pixels)], quotas.counts)
+        graph = graph._replace(parts=label_of_regions(graph.leaves, parts))
+    tree = merge_graph(graph, counts, cost_function=merge_cost)
+    return tree.region_of_leaf(tree.n_pieces)
+
+
+def _cut_at_full_size(
+    hierarchy: Hierarchy, n_spixels: int, quotas: Quotas | None
+) -> tuple[np.ndarray, Hierarchy]:
+    """Return a label map from the upsampled regions, and a hierarchy of which it is a level."""
+    if quotas is None or len(quotas.counts) == 1:
+        return hierarchy.cut(n_spixels), hierarchy
+    graph, merge_cost = hierarchy.graph, hierarchy._merge_cost
+    regions = _merge_regions(graph, n_spixels, quotas, merge_cost)
+    hierarchy = Hierarchy(hierarchy.image_rgb, graph._replace(settled=regions), _merge_cost=merge_cost)
+    return np.append(regions, np.int32(OUTSIDE))[graph.leaves], hierarchy
+
+
+def _upsample_superpixels(doubling: Doubling, labels: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
+    """Upsample a label map. Fragments that the full-size mask cuts off join an adjacent superpixel."""
+    labels = doubling.upsample(labels)
+    if mask is None:
+        return labels
+    labels = np.where(mask, labels, np.int32(OUTSIDE))
+    components, sizes, owners = find_components(labels)
+    return fill_from_neighbors(labels, np.append(find_fragments(sizes, owners), False)[components])
+
+
+def _upsample_nested(
+    doubling: Doubling, leaves: np.ndarray, refined: np.ndarray | None, mask: np.ndarray | None
+) -> np.ndarray:
+    """Upsample the fine regions so that they nest in the upsampled superpixels of the `refined` level."""
+    upsampled = doubling.upsample(leaves)
+    if refined is None:
+        return upsampled
+    spixel_of = np.append(refined, np.int32(OUTSIDE))
+    labels = _upsample_superpixels(doubling, spixel_of[leaves], mask)
+    # A pixel on which both maps disagree gets any region of its superpixel. It is then a fragment of that
+    # region, which `rebuild_graph` gives to an adjacent region of the same superpixel.
+    any_region = np.empty(refined.max() + 1, np.int32)
+    any_region[refined] = np.arange(len(refined))
+    differs = spixel_of[upsampled] != labels
+    upsampled[differs] = any_region[labels[differs]]
+    return upsampled

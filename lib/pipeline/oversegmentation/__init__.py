@@ -1,0 +1,1 @@
+"""Second stage: cluster the pixels into fine superpixels, and dissolve their thin parts."""

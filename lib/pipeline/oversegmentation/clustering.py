@@ -1,0 +1,161 @@
+"""Second stage of the pipeline: cluster the pixels into fine superpixels, and build their adjacency graph."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from lib.pipeline.encoding.encoder import PixelMaps
+from lib.pipeline.oversegmentation.rims import dissolve_rims
+from lib.pipeline.plan import Plan
+from lib.pipeline.regions.connectivity import (
+    OUTSIDE,
+    enforce_connectivity,
+    enforce_count,
+    find_components,
+    find_parts,
+    label_of_regions,
+    split_regions,
+)
+from lib.pipeline.regions.region_graph import Columns, RegionGraph, average_regions, build_region_graph
+from lib.pipeline.regions.stacking import Stack
+from lib.runtime.device import Stopwatch, network_inference, to_device
+from lib.runtime.errors import InputError
+from lib.slic import slic, slic_labels
+from lib.soft_assignment import SoftAssignment
+from model import SuperpixelModel
+
+# A distance sums the squared differences of up to a few hundred features. Below this bound, the sum stays
+# below the largest float32, 3.4e38.
+_MAX_FEATURE = 1e17
+
+_STACKED = ("features", "contours", "extra_contours", "merge_features", "embedding")  # of `PixelMaps`
+
+
+@dataclass(frozen=True)
+class Clustering:
+    """The SLIC iteration of a `Segmenter`, with the settings for images of one size."""
+
+    model: SuperpixelModel
+    plan: Plan
+    stopwatch: Stopwatch
+
+    @network_inference()
+    def region_graph(self, batch: Sequence[PixelMaps], stack: Stack) -> RegionGraph:
+        """Return the graph of the connected fine regions of all images.
+
+        Only a single image may have a mask or constraints. It gets at least as many regions as requested.
+        """
+        labels, picture, n_spixels = self._find_labels(batch), batch[0].small, self.plan.n_spixels
+        with self.stopwatch.stage("regions"):
+            stacked = {name: stack.join([getattr(each, name) for each in batch]) for name in _STACKED}
+            maps = batch[0]._replace(**stacked)
+            objects = None if picture.within is None else find_parts(picture.within, labels[0])
+            clusters = [self._split_clusters(*pair, objects) for pair in zip(batch, labels, strict=True)]
+            leaves = find_components(stack.join(clusters, OUTSIDE)).leaves
+            graph = self._dissolve_rims(self._build_graph(maps, stack, leaves, objects), maps)
+            if len(batch) == 1 and len(graph.sizes) < n_spixels <= graph.sizes.sum():  # tiny cells
+                leaves = enforce_count(graph.leaves, n_spixels)
+                graph = self._build_graph(maps, stack._replace(sample_step=1), leaves, objects)
+            return graph
+
+    @network_inference()
+    def labels(self, maps: PixelMaps) -> np.ndarray:
+        """Return the label map of the clusters themselves, without region merging, as in the paper."""
+        labels, plan = self._find_labels([maps])[0], self.plan
+        _check_features(*map(float, maps.features.aminmax()))
+        with self.stopwatch.stage("merging"):
+            try:
+                if plan.request.connected:
+                    labels = enforce_connectivity(labels, plan.n_cells, mask=labels != OUTSIDE)
+                if plan.request.exact:
+                    labels = enforce_count(labels, plan.n_spixels)
+            except ValueError as error:
+                raise InputError(str(error)) from error
+        return labels
+
+    @network_inference()
+    def soft_assignment(self, maps: PixelMaps) -> SoftAssignment:
+        """Return the soft assignment of the pixels to the fine superpixels."""
+        return slic(**self._slic_arguments(maps))
+
+    def _split_clusters(self, maps: PixelMaps, labels: np.ndarray, objects: np.ndarray | None) -> np.ndarray:
+        """Split the clusters of an image along the boundaries of its mask constraints."""
+        return labels if objects is None else split_regions(labels, objects)
+
+    def _dissolve_rims(self, graph: RegionGraph, maps: PixelMaps) -> RegionGraph:
+        _, cell_width = self.plan.fine_grid(is_guided=maps.is_guided)
+        return dissolve_rims(graph, maps.features[0], cell_width)
+
+    def _build_graph(
+        self, maps: PixelMaps, stack: Stack, leaves: np.ndarray, objects: np.ndarray | None
+    ) -> RegionGraph:
+        """Return the graph of the regions `leaves`, with the settings that region merging needs."""
+        plan, features, sample_step = self.plan, maps.features[0], stack.sample_step
+        contours = maps.contours if plan.contour_weight > 0 else None
+        if np.count_nonzero(leaves != OUTSIDE) < stack.n_images * maps.small.n_inside:
+            _check_features(math.nan, math.nan)  # Only a pixel with a NaN feature can lack a label.
+        graph = build_region_graph(
+            leaves,
+            features,
+            contours,
+            sample_step=sample_step,
+            extra_contours=None if contours is None else maps.extra_contours,
+            merge_features=maps.merge_features,
+            parts=stack.find_parts(leaves),
+        )
+        _check_features(graph.means.min(), graph.means.max())
+        columns = Columns.from_counts(self.model.n_learned_features, len(features))
+        graph.means[:, columns.position] *= plan.options.pos_scale_dist * plan.merge_pos_scale
+        if maps.embedding is not None:
+            embedding = average_regions(leaves, graph.sizes, maps.embedding[0], sample_step, graph.parts)
+            graph = graph._replace(embedding=maps.extra_weight * embedding)
+            if maps.is_guided and self.model.inputs.is_flow:
+                graph = graph._replace(embeds_motion=True, n_motion_features=self.model.n_motion_features)
+        if objects is not None:
+            graph = graph._replace(objects=label_of_regions(leaves, objects))
+        cost = {name: getattr(plan, name) for name in ("contour_weight", "thin_width", "uses_ward")}
+        return graph._replace(columns=columns, settings=plan.pipeline, **cost)
+
+    def _find_labels(self, batch: Sequence[PixelMaps]) -> np.ndarray:
+        """Return the most likely fine superpixel of each pixel, (B, h, w); `OUTSIDE` beyond the mask."""
+        maps = batch[0]
+        if len(batch) > 1:
+            channels_last = torch.cat([each.features.movedim(1, -1) for each in batch])
+            maps = maps._replace(features=channels_last.movedim(-1, 1))
+        arguments = self._slic_arguments(maps)
+        with self.stopwatch.stage("clustering", on_device=True):
+            labels, inside = slic_labels(**arguments), arguments["mask"]
+            labels = labels if inside is None else torch.where(inside, labels, OUTSIDE)
+            return labels.cpu().numpy()
+
+    def _slic_arguments(self, maps: PixelMaps) -> dict[str, Any]:
+        """Return the arguments of `slic` and `slic_labels`."""
+        picture, features, options = maps.small, maps.features, self.plan.options
+        n_fine, _ = self.plan.fine_grid(is_guided=maps.is_guided)
+        # In the features, a requested superpixel spans about `pos_scale`. In the clustering, a fine one must.
+        weights = torch.ones(features.shape[1], dtype=features.dtype, device="cpu")
+        weights[self.model.position_channels] = (
+            options.pos_scale_dist * math.isqrt(n_fine) / math.isqrt(self.plan.n_cells)
+        )
+        return {
+            "pixel_features": features,
+            "n_spixels": n_fine,
+            "n_iter": options.n_iter,
+            "distance": self.model.distance,
+            "mask": None if picture.mask is None else to_device(picture.mask[None], features.device),
+            "channel_weights": to_device(weights, features.device),
+            "sample_step": self.model.sample_step,
+        }
+
+
+def _check_features(low: float, high: float) -> None:
+    """Raise an InputError if features from `low` to `high` are NaN, or too large for squared distances."""
+    if not (low > -_MAX_FEATURE and high < _MAX_FEATURE):
+        raise InputError(
+            f"features of {low:.3g} to {high:.3g} cannot be clustered; check the weights and the scales, and "
+            "whether the extra channels hold NaN or infinite values"
+        )

@@ -1,0 +1,121 @@
+"""Measure the range and the noise of the values of an image, a video, or an image in tiles."""
+
+import math
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import reduce
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
+
+# All images of BSDS500 train and val span at least this fraction of the range from black to white.
+ORDINARY_SPAN = 112 / 255
+
+_N_SAMPLES = 10_000  # pixels from which the quantiles and the noise are estimated
+_TAIL = 0.005  # fraction of the values at each end that is searched for isolated outliers
+# A value belongs to a structure if this many pixels of a square window with this side reach it. That includes
+# a line of one pixel, and excludes a cluster of 2x2 hot pixels.
+_MIN_STRUCTURE = 5
+_N_FRAMES = 50  # A video keeps the range of this many frames.
+
+
+def measure_contrast(image: RawImage, mask: np.ndarray | None = None) -> tuple[Contrast, ...]:
+    """Return the contrast of each separate band, or one for all colors; none if no pixel is valid."""
+    valid = image.find_valid(mask)
+    if valid is not None and not valid.any():
+        return ()
+    groups = np.dsplit(image.colors, image.colors.shape[2]) if image.has_separate_bands else [image.colors]
+    # An ordinary image of a known range is never clipped, so its outliers need no search.
+    enough = math.inf if image.white is None or image.has_separate_bands else ORDINARY_SPAN * image.white
+    return tuple(_measure_channels(channels, valid, enough) for channels in groups)
+
+
+def join_contrasts(parts: Iterable[tuple[Contrast, ...]]) -> tuple[Contrast, ...]:
+    """Return the contrast of several frames or tiles together, whose range includes all of theirs."""
+    joined = []
+    for of_band in zip(*filter(None, parts), strict=False):
+        lows, highs, *others, margins, scene_lows, scene_highs = zip(*of_band, strict=True)
+        scene = float(np.mean(margins)), min(scene_lows), max(scene_highs)
+        joined.append(Contrast._make([min(lows), max(highs), *np.median(others, axis=1).tolist(), *scene]))
+    return tuple(joined)
+
+
+class VideoContrast:
+    """Measure the frames of a video together, so that their labels do not flicker."""
+
+    def __init__(self) -> None:
+        self._recent: deque[tuple[Contrast, ...]] = deque(maxlen=_N_FRAMES)
+
+    def update(self, frame: RawImage) -> RawImage:
+        """Return the next frame with the `contrast` of the recent frames.
+
+        The range always includes that of the frame. It ignores the widest earlier frame, so a single flash
+        affects no other frame, whereas a blinking light keeps the range wide.
+        """
+        own = measure_contrast(frame)
+        earlier = sorted(self._recent, key=lambda bands: sum(each.high - each.low for each in bands))
+        self._recent.append(own)
+        return replace(frame, contrast=join_contrasts([*earlier[:-1], own]))
+
+
+def _measure_channels(channels: np.ndarray, valid: np.ndarray | None, enough: float) -> Contrast:
+    """Measure channels (H, W, C) together. If their quantiles span `enough`, these are the range."""
+    values, differences = _sample(channels, valid)
+    low, lower_quartile, upper_quartile, high = _quantiles(values, _TAIL, 0.25, 0.75, 1 - _TAIL)
+    if high - low < enough:
+        planes = np.moveaxis(channels, 2, 0)
+        low -= _find_excess(reduce(np.minimum, planes), np.less, low, valid)
+        high += _find_excess(reduce(np.maximum, planes), np.greater, high, valid)
+    noise = 0.0
+    if differences.size:
+        # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
+        noise = float(np.minimum(differences, _quantiles(differences, 0.75)).mean()) / 0.93
+    return Contrast(low, high, lower_quartile, upper_quartile, noise, *_measure_margin(values))
+
+
+def _measure_margin(values: np.ndarray) -> tuple[float, float, float]:
+    """Return the `margin`, `scene_low` and `scene_high` of a `Contrast` for sorted values."""
+    scene = values[values.searchsorted(values[0], side="right") : values.searchsorted(values[-1])]
+    if len(scene) == 0:
+        return 1, math.inf, -math.inf
+    low, high = _quantiles(scene, _TAIL, 1 - _TAIL)
+    n_far = sum(
+        np.count_nonzero(values == end) for end in values[[0, -1]] if max(low - end, end - high) > high - low
+    )
+    return n_far / len(values), low, high
+
+
+def _quantiles(values: np.ndarray, *fractions: float) -> list[float]:
+    """Return `np.quantile` of sorted values, in a fraction of its time."""
+    return np.interp(np.multiply(fractions, len(values) - 1), np.arange(len(values)), values).tolist()
+
+
+def _sample(channels: np.ndarray, valid: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
+    """Return some valid values, and their absolute differences to their right neighbors, both sorted."""
+    n_valid = channels[..., 0].size if valid is None else np.count_nonzero(valid)
+    step = math.ceil(math.sqrt(n_valid / _N_SAMPLES)) | 1  # An even step may hit a pattern.
+    if valid is not None and not valid[::step, ::step].any():
+        step = 1
+    pixels, right = channels[::step, ::step], channels[::step, 1::step]
+    left = pixels[:, : right.shape[1]]
+    if valid is not None:
+        is_pair = valid[::step, :-1:step] & valid[::step, 1::step]
+        pixels, left, right = pixels[valid[::step, ::step]], left[is_pair], right[is_pair]
+    differences = np.abs(left.astype(np.float64) - right)
+    return np.sort(pixels.astype(np.float64), axis=None), np.sort(differences, axis=None)
+
+
+def _find_excess(values: np.ndarray, exceeds: np.ufunc, limit: float, valid: np.ndarray | None) -> float:
+    """Return how far the structures among the valid pixels of a map (H, W) exceed a limit."""
+    is_beyond = exceeds(values, limit) if valid is None else exceeds(values, limit) & valid
+    pixels, window = np.nonzero(is_beyond), (_MIN_STRUCTURE, _MIN_STRUCTURE)
+    around, counts = (
+        sliding_window_view(np.pad(each, _MIN_STRUCTURE // 2), window)[pixels].reshape(-1, math.prod(window))
+        for each in (values, is_beyond)
+    )
+    is_structure = counts.sum(axis=1) >= _MIN_STRUCTURE
+    excess = np.abs(np.where(counts[is_structure], around[is_structure].astype(np.float64), limit) - limit)
+    return float(np.sort(excess, axis=1)[:, -_MIN_STRUCTURE].max(initial=0))

@@ -1,0 +1,198 @@
+"""Decide how the stored values of an image become the input of the networks.
+
+The networks take color on an absolute scale, so an image must span a good part of the range from black to
+white. Images, videos, datasets and tiles all get their values from `scale_image`.
+"""
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
+from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
+from lib.runtime.errors import InputError
+from lib.runtime.notices import log_once
+
+logger = logging.getLogger(__name__)
+
+ValueRange = tuple[float, float]  # values that become black and white
+AS_GIVEN = (0, 255)  # leaves an 8-bit image as it is, such as one that is already scaled
+
+_USUAL_WHITES = tuple(2**n_bits - 1 for n_bits in (8, 10, 12, 14, 16))  # of sensors and encoders
+
+# These are fractions of the range from black to white.
+_FULL_SPAN = 240 / 255  # Below `ORDINARY_SPAN`, the gain rises smoothly, until the image spans this much.
+_MAX_NOISE = 8 / 255  # The gain never raises the standard deviation of the noise above this.
+_MAX_STEP = 16 / 255  # Consecutive stored values end up at most this far apart.
+_BLANK_SPAN = 16 / 255  # A `value_range` that leaves less of an image gives a warning.
+_FLAT_SPAN = 4 / 255  # So does an automatic range that leaves less of the values between the quartiles.
+_SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So does a margin of this fraction that leaves less of the rest.
+
+_MIN_SIGNAL = 6  # Quartiles that are this many standard deviations of the noise apart show structure.
+_N_ROWS = 32  # are converted at once, because float64 for all pixels would take 50 bytes per pixel
+
+
+def scale_image(
+    image: RawImage, mask: np.ndarray | None = None, value_range: ValueRange | None = None
+) -> np.ndarray:
+    """Map the stored values of an image to RGB between black and white.
+
+    Without `value_range`, an image of ordinary contrast keeps the range of its bit depth. Any other image is
+    stretched, so that only isolated pixels are clipped and noise is not amplified much. Separate bands are
+    stretched one by one. The mapping is linear, and values are rounded after it.
+
+    Parameters
+    ----------
+    image : RawImage
+        The stored values. Nodata and transparent pixels do not affect the mapping.
+    mask : ndarray, shape (H, W), bool, optional
+        Only the pixels inside it affect the mapping.
+    value_range : pair of float, optional
+        Values that become black and white. A warning says if they leave the image blank.
+
+    Returns
+    -------
+    ndarray, shape (H, W, 3)
+        uint8, or float32 in [0, 1] for an array of such floats. Nodata pixels are gray, and transparent
+        pixels are white. The result may be `image.colors` itself.
+    """
+    check_value_range(value_range)
+    if value_range is not None and tuple(value_range) == (0, image.white):
+        return _map_values(image, [value_range])
+    contrast = image.contrast or measure_contrast(image, mask)
+    if not contrast:
+        return _map_values(image, [value_range or (0, image.white or 1)])
+    if value_range is not None and not _is_for_other_bits(image, contrast, value_range):
+        _warn_if_blank(image, contrast, value_range)
+        return _map_values(image, [value_range])
+    ranges = [_choose_range(image, each) for each in contrast]
+    _report_ranges(image, contrast, ranges)
+    return _map_values(image, ranges)
+
+
+def scale_like(
+    image: RawImage, other: RawImage, mask: np.ndarray | None = None, value_range: ValueRange | None = None
+) -> np.ndarray:
+    """Map another frame of a video to uint8 as `scale_image` maps `image`, so that their colors compare."""
+    if other.white == image.white:  # Otherwise, their values have different units.
+        other = replace(other, contrast=image.contrast or measure_contrast(image, mask))
+    return to_uint8(scale_image(other, mask, value_range))
+
+
+def show_image(image: RawImage, value_range: ValueRange | None = None) -> np.ndarray:
+    """Return the RGB image that results show: the given one if it is displayable, else the scaled one."""
+    if value_range is None and image.is_displayable:
+        value_range = 0, image.white or 1
+    return scale_image(image, value_range=value_range)
+
+
+def to_uint8(image_rgb: np.ndarray) -> np.ndarray:
+    """Return a result of `scale_image` as uint8."""
+    return image_rgb if image_rgb.dtype == np.uint8 else np.rint(255 * image_rgb).astype(np.uint8)
+
+
+def check_value_range(value_range: ValueRange | None) -> None:
+    """Raise an InputError unless a range is None or two finite numbers in ascending order."""
+    low, high = (0, 1) if value_range is None else value_range
+    if not -math.inf < low < high < math.inf:
+        text = f"{low:g} {high:g}: expected two finite numbers, the lower one first"
+        raise InputError(text, parameter="value_range")
+
+
+def _choose_range(image: RawImage, contrast: Contrast) -> ValueRange:
+    """Return the values that become black and white. A gain is the reciprocal of their difference."""
+    low, span = contrast.low, contrast.high - contrast.low
+    is_float = image.colors.dtype.kind == "f"
+    step = float(np.finfo(image.colors.dtype).eps) * max(abs(low), abs(contrast.high)) if is_float else 1
+    white = image.white or _guess_white(contrast, is_float=is_float)
+    if span < step or span == 0:
+        return (0, white) if white else (low, low + abs(low) + 1)
+
+    noise_limit = _MAX_NOISE / contrast.noise if contrast.noise else math.inf
+    gain = min(_FULL_SPAN / span, _MAX_STEP / step, noise_limit)
+    if white is None:
+        darkest = (1 - _FULL_SPAN) / 2
+    else:
+        if not image.has_separate_bands:
+            gain = min(gain, (ORDINARY_SPAN * white / span) ** 2 / white)
+        if gain <= 1 / white:
+            return 0, white
+        # The unused levels below and above the range shrink in proportion, so a dark background stays dark.
+        darkest = low * (1 - gain * span) / (white - span)
+    return low - darkest / gain, low + (1 - darkest) / gain
+
+
+def _guess_white(contrast: Contrast, *, is_float: bool) -> float | None:
+    """Return the largest value of the fewest bits that hold an image; None for negative or larger values."""
+    whites = (1, *_USUAL_WHITES) if is_float else _USUAL_WHITES
+    return next((white for white in whites if contrast.low >= 0 and contrast.high <= white), None)
+
+
+def _map_values(image: RawImage, ranges: Sequence[ValueRange]) -> np.ndarray:
+    """Map the range of each channel, or one range for all, to black and white; see `scale_image`."""
+    colors, (black, white) = image.colors, np.array(ranges, np.float64).T
+    is_plain = image.has_data is None and image.opacity is None and not image.is_inverted
+    keeps_floats = image.white == 1 and colors.dtype.kind == "f"
+    if is_plain and image.is_displayable and (*black, *white) == (0, image.white):
+        colors = colors.astype(np.float32).clip(0, 1) if keeps_floats else colors
+        return colors if colors.shape[2] == 3 else colors.repeat(3, axis=2)
+    image_rgb = np.empty((*image.shape, 3), np.float32 if keeps_floats else np.uint8)
+    for top in range(0, len(colors), _N_ROWS):
+        rows = slice(top, top + _N_ROWS)
+        with np.errstate(over="ignore", invalid="ignore"):  # Pixels without data may hold anything.
+            levels = ((colors[rows] - black) / (white - black)).clip(0, 1)
+        if image.is_inverted:
+            levels = 1 - levels
+        if image.opacity is not None:
+            levels = 1 - image.opacity[rows, :, None] * (1 - np.nan_to_num(levels))
+        if image.has_data is not None:
+            levels[~image.has_data[rows]] = 0.5 if keeps_floats else 127 / 255
+        image_rgb[rows] = levels if keeps_floats else np.rint(255 * levels)
+    return image_rgb
+
+
+def _is_for_other_bits(image: RawImage, contrast: Sequence[Contrast], value_range: ValueRange) -> bool:
+    """Return True, with a warning, if an 8-bit image gets a range that is meant for other images of a run."""
+    low, high = value_range
+    is_other = image.colors.dtype == np.uint8 and (high >= 2**9 or high <= 1 < contrast[0].high)
+    if is_other:
+        text = "%s has 8 bits, so `value_range` %g %g is not applied to it, or to other such images"
+        log_once(logger, "range of other bits", text, image.name, low, high)
+    return is_other
+
+
+def _warn_if_blank(image: RawImage, contrast: Sequence[Contrast], value_range: ValueRange) -> None:
+    """Warn if a range leaves only a few gray levels of an image that is not constant, or makes it white."""
+    black, white = map(float, value_range)
+    low, high = min(each.low for each in contrast), max(each.high for each in contrast)
+    span = (min(high, white) - max(low, black)) / (white - black)
+    if low < high and (span < _BLANK_SPAN or min(each.lower_quartile for each in contrast) > white):
+        text = "`value_range` %g %g leaves %s almost blank, because its values range from %g to %g"
+        log_once(logger, "blank range", text, black, white, image.name, low, high)
+
+
+def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequence[ValueRange]) -> None:
+    """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
+    if not (image.is_displayable and ranges[0] == (0, image.white)):
+        described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
+        text = "%s: black to white is %s; `value_range` sets another range"
+        # The outputs show a displayable image as it is, so its range needs no explanation.
+        level = logging.DEBUG if image.is_displayable else logging.INFO
+        log_once(logger, ("range", level), text, image.name, described, level=level)
+    for each, (black, white) in zip(contrast, ranges, strict=True):
+        if each.margin > _MIN_MARGIN and 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black):
+            text = (
+                "%s has a large constant area, which leaves little contrast for its other values; if that "
+                "area is a margin, exclude it with `mask`, or set `value_range` %g %g"
+            )
+            log_once(logger, "flat range", text, image.name, each.scene_low, each.scene_high)
+        bulk = each.upper_quartile - each.lower_quartile
+        if not image.is_displayable and _MIN_SIGNAL * each.noise < bulk < _FLAT_SPAN * (white - black):
+            text = (
+                "%s has values from %g to %g, but half of them lie from %g to %g, where little contrast is "
+                "left; to segment that part, set `value_range`"
+            )
+            log_once(logger, "flat range", text, image.name, *each[:4])

@@ -1,0 +1,70 @@
+"""A video whose frame gaps, superpixels and graph are computed when they are first needed."""
+
+from dataclasses import replace
+from itertools import islice
+
+from lib.files.videos import Video
+from lib.optflow.settings import FlowSettings
+from lib.optflow.speed import choose_frame_gaps
+from lib.optflow.window import MAX_COPIES, FrameWindow
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.segmenter import Segmenter
+from lib.superpixels import Superpixels
+from lib.video.discovery.objects import StageProgress
+from lib.video.frames import FrameFiles
+from lib.video.linking import LinkedVideo, default_flow
+from lib.video.propagation.propagator import Propagator
+
+
+class VideoSource:
+    """What one model computes for a video. See `VideoGraph` for the arguments."""
+
+    def __init__(
+        self,
+        segmenter: Segmenter,
+        video: Video,
+        propagator: Propagator | None = None,
+        *,
+        single_shot: bool = False,
+    ) -> None:
+        self.segmenter, self.video, self._propagator = segmenter, video, propagator
+        self._flow = default_flow(segmenter, "auto")._replace(single_shot=single_shot)
+        self._graph: LinkedVideo | None = None
+        self._latest: tuple[tuple[int, int], Superpixels] | None = None
+
+    def connect(self, progress: StageProgress) -> LinkedVideo:
+        """Return the graph of the video."""
+        if self._graph is None:
+            flow = self._choose_gaps()
+            self._graph = LinkedVideo(
+                self.segmenter,
+                self.video,
+                FrameFiles(),
+                flow,
+                propagator=self._propagator,
+                single_shot=flow.single_shot,
+                progress=progress,
+            )
+        return self._graph
+
+    def segment(self, idx: int, n_spixels: int) -> Superpixels:
+        """Return the superpixels of a frame. They need only the frames around it, and not the graph."""
+        if self._latest is None or self._latest[0] != (idx, n_spixels):
+            settings, value_range = self._choose_gaps(), self.video.value_range
+            reach = settings.frame_gap + MAX_COPIES if settings.is_model_input else 0
+            first = max(0, idx - reach)
+            images = list(islice(self.video.read_raw(), first, idx + reach + 1))
+            inputs = Inputs(images[idx - first], value_range=value_range)
+            if settings.is_model_input:
+                settings = settings._replace(chosen_gaps=settings.chosen_gaps[first:])
+                window = FrameWindow(
+                    images.__getitem__, len(images), settings, None, value_range, joins_copies=True
+                )
+                inputs = replace(inputs, flow=window.read(idx - first))
+            self._latest = (idx, n_spixels), self.segmenter(inputs, n_spixels)
+        return self._latest[1]
+
+    def _choose_gaps(self) -> FlowSettings:
+        if self._flow.chooses_gap:
+            self._flow = choose_frame_gaps(self.video, self._flow)
+        return self._flow

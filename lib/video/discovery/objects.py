@@ -1,0 +1,123 @@
+"""Find the moving objects of a video: click on what moves, follow the best proposals, and rate the tracks."""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+import numpy as np
+
+from lib.runtime.signals import stop_flag
+from lib.video.discovery.fixed_camera import complete_objects
+from lib.video.discovery.motion import measure_motion, resembles_parallax
+from lib.video.discovery.proposals import Proposal, iou, propose_objects, rank_seeds
+from lib.video.discovery.ratings import MIN_QUALITY, MovingObject, rate_object
+from lib.video.discovery.tracks import Track, find_members, follow_proposal
+from lib.video.propagation.propagator import Propagator
+from lib.video.regions import FrameRegions, find_shots
+
+logger = logging.getLogger(__name__)
+
+StageProgress = Callable[[str, Iterable, int], Iterable]  # It wraps a loop, given its name and its length.
+
+_CLICK_INTERVAL = 2  # frames; a longer one misses objects that pass quickly
+_NEAR_BEST = 0.9  # So is any track with this fraction of the highest certainty in its shot.
+_MIN_FREE = 1 / 4  # A track skips a frame if more certain objects leave less than this fraction of its mask.
+
+
+def find_moving_objects(
+    network: Propagator, frames: Sequence[FrameRegions], max_objects: int | None, progress: StageProgress
+) -> list[MovingObject]:
+    """Return the objects of all shots, the most certain one first. Their masks do not overlap."""
+    objects = []
+    for shot in find_shots(frames):
+        starts = [idx for idx in shot if not frames[idx].is_repeat]
+        ends = [*starts[1:], shot.stop]
+        changing = [frames[idx] for idx in starts]
+        motion = measure_motion(changing)
+        completed = complete_objects(search_shot(network, changing, motion, progress), changing, motion)
+        for found in sorted(completed, key=lambda each: -each.certainty)[:max_objects]:
+            track = {idx: mask for own, mask in found.track.items() for idx in range(starts[own], ends[own])}
+            objects.append(found._replace(key_idx=starts[found.key_idx], track=track))
+    if not objects:
+        logger.warning("no moving object was found, so all masks are empty")
+    return sorted(objects, key=lambda each: -each.certainty)
+
+
+def search_shot(
+    network: Propagator, frames: Sequence[FrameRegions], motion: Sequence[np.ndarray], progress: StageProgress
+) -> list[MovingObject]:
+    """Return the objects of a shot without repeated frames, given the result of `measure_motion`."""
+    proposals = {}
+    clicked = range(min(1, len(frames) - 1), len(frames), _CLICK_INTERVAL)
+    for idx in progress("proposing objects", clicked, len(clicked)):
+        stop_flag.raise_if_set()
+        proposals[idx] = list(propose_objects(idx, frames[idx], motion[idx]))
+
+    candidates = [
+        _rate_track(key_idx, track, frames, motion, proposals)
+        for key_idx, track in _follow_seeds(network, frames, proposals, progress)
+    ]
+    return list(_select_objects(candidates, frames, motion, proposals))
+
+
+def _follow_seeds(
+    network: Propagator,
+    frames: Sequence[FrameRegions],
+    proposals: Mapping[int, list[Proposal]],
+    progress: StageProgress,
+) -> Iterator[tuple[int, Track]]:
+    """Yield the keyframe and the track of each seed that no track covers yet, or those of its members."""
+    seeds, is_covered = rank_seeds(frames, proposals), [np.zeros(len(frame), bool) for frame in frames]
+
+    def follow(proposal: Proposal) -> Track:
+        track = follow_proposal(network, frames, proposal)
+        for idx, mask in track.items():
+            is_covered[idx] |= mask
+        return track
+
+    for seed in progress("following the proposals", seeds, len(seeds)):
+        if frames[seed.frame_idx].average(is_covered[seed.frame_idx], seed.mask) < 1 / 2:
+            track = follow(seed)
+            if members := find_members(track, frames, proposals):
+                yield from ((member.frame_idx, follow(member)) for member in members)
+            else:
+                yield seed.frame_idx, track
+
+
+def _select_objects(
+    candidates: Sequence[MovingObject],
+    frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
+    proposals: Mapping[int, list[Proposal]],
+) -> Iterator[MovingObject]:
+    """Yield the candidates that are still convincing without the regions of more certain objects."""
+    ranked = sorted(candidates, key=lambda each: -each.certainty)
+    is_free = [np.ones(len(frame), bool) for frame in frames]
+    for candidate in ranked:
+        track = {
+            idx: mask & is_free[idx]
+            for idx, mask in candidate.track.items()
+            if frames[idx].average(is_free[idx], mask) > _MIN_FREE
+        }
+        if candidate.key_idx not in track:
+            continue
+        rated = _rate_track(candidate.key_idx, track, frames, motion, proposals)
+        is_near_best = rated.certainty >= _NEAR_BEST * ranked[0].certainty
+        if is_near_best or (rated.quality >= MIN_QUALITY and not resembles_parallax(track, frames, motion)):
+            for idx, mask in track.items():
+                is_free[idx] &= ~mask
+            yield rated
+
+
+def _rate_track(
+    key_idx: int,
+    track: Track,
+    frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
+    proposals: Mapping[int, list[Proposal]],
+) -> MovingObject:
+    """Compare a track with the proposals."""
+    evidence = {}
+    for idx in filter(proposals.__contains__, track):
+        agreement = max((iou(frames[idx], track[idx], each.mask) for each in proposals[idx]), default=0)
+        evidence[idx] = agreement, float(frames[idx].average(motion[idx], track[idx]))
+    return rate_object(key_idx, track, frames, evidence)

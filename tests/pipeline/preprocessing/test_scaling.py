@@ -1,0 +1,366 @@
+"""However the values of a scene are stored, it is segmented like its plain 8-bit image."""
+
+import logging
+
+import numpy as np
+import pytest
+import tifffile
+import torch
+from hypothesis import given, settings, strategies as st
+from PIL import Image
+from scipy.ndimage import gaussian_filter
+from skimage.data import astronaut
+
+import eval_base_model
+import segment
+from helpers import agreement, write_frames
+from lib.datasets.folder import FolderDataset
+from lib.evaluation.methods import NetworkMethod
+from lib.files.images import ImageReader, accept_image, read_image
+from lib.files.videos import open_video
+from lib.pipeline.preprocessing.contrast import VideoContrast
+from lib.pipeline.preprocessing.scaling import scale_image
+from lib.runtime.errors import InputError
+from lib.runtime.notices import logged
+from lib.training import Recipe, RunSettings
+from lib.training.crops import ContourCrops, training_batches
+from scenes import make_scene, write_scenes
+from ssn_superpixels import Segmenter, Tracker, superpixels
+
+IMAGE = astronaut()[::4, ::3]
+DARK = np.uint8(np.rint(0.1 * IMAGE))
+
+
+def with_hot_pixels(image, value):
+    image = image.copy()
+    image[7::40, 5::40] = value
+    return image
+
+
+FAINT = {
+    "dark": DARK,
+    "hazy": np.uint8(np.rint(150 + 0.15 * IMAGE)),
+    "hot pixels": with_hot_pixels(DARK, 255),
+    "floats": np.float32(IMAGE / 2550),
+    "narrow floats": 0.5 + IMAGE / 255_000,
+    "signed": np.int16(IMAGE) - 1000,
+    "16 bits with hot pixels": with_hot_pixels(2 * np.uint16(IMAGE), 65535),
+}
+
+
+@pytest.fixture(scope="module")
+def segmenter():
+    return Segmenter.from_checkpoint()
+
+
+def color_error(labels):
+    """Return how far the pixels of the well-exposed image are from the mean color of their superpixel."""
+    errors = [IMAGE[labels == label] - IMAGE[labels == label].mean(axis=0) for label in np.unique(labels)]
+    return np.square(np.concatenate(errors)).mean()
+
+
+def scale(image, value_range=None):
+    return scale_image(accept_image(image), value_range=value_range)
+
+
+def draw_disks(seed, shape):
+    """Return a noisy color scene from about 20 to 235, (H, W, 3) float64, and its ground truth."""
+    rng, (rows, cols) = np.random.default_rng(seed), np.indices(shape)
+    truth = np.zeros(shape, np.uint8)
+    for label, (row, col) in enumerate(rng.uniform(0.15, 0.85, (5, 2)) * shape, start=1):
+        truth[np.hypot(rows - row, cols - col) < rng.uniform(8, 16)] = label
+    colors = np.vstack([[25, 25, 25], rng.uniform(70, 200, (4, 3)), [230, 230, 230]])
+    return gaussian_filter(colors[truth], (0.5, 0.5, 0)) + rng.normal(0, 2, (*shape, 3)), truth
+
+
+def asa(labels, truth):
+    table = np.zeros((labels.max() + 1, truth.max() + 1))
+    np.add.at(table, (labels, truth), 1)
+    return table.max(axis=1).sum() / truth.size
+
+
+@st.composite
+def storages(draw):
+    """Draw a data type, with a gain and an offset that keep the values from 0 to 255 inside it."""
+    dtype = draw(st.sampled_from(["uint8", "uint16", "int16", "int32", "float32"]))
+    lowest, highest = (
+        (-1e6, 1e6) if dtype == "float32" else (np.iinfo(dtype).min + 2, np.iinfo(dtype).max - 2)
+    )
+    max_gain = (highest - lowest) / 255
+    gain = 0.2 * (max_gain / 0.2) ** draw(st.floats(0, 1))
+    offset = lowest + draw(st.floats(0, 1)) * (highest - lowest - 255 * gain)
+    unit = 10.0 ** draw(st.integers(-9, 0)) if dtype == "float32" else 1
+    return dtype, unit * gain, unit * offset
+
+
+@pytest.mark.slow
+@settings(max_examples=15, deadline=None, derandomize=True)
+@given(
+    shape=st.tuples(st.integers(64, 130), st.integers(64, 130)),
+    storage=storages(),
+    margin=st.integers(0, 30),
+    is_nodata_high=st.booleans(),
+    is_gray=st.booleans(),
+)
+def test_storage_changes_neither_the_accuracy_nor_the_input_of_any_task(
+    segmenter, tmp_path_factory, shape, storage, margin, is_nodata_high, is_gray
+):
+    (scene, truth), (dtype, gain, offset) = draw_disks(sum(shape), shape), storage
+    scene = scene.mean(axis=2, keepdims=True) if is_gray else scene
+    limits = np.finfo(dtype) if dtype == "float32" else np.iinfo(dtype)
+    nodata, folder = limits.max if is_nodata_high else limits.min, tmp_path_factory.mktemp("stored")
+    stored = np.pad(
+        (offset + gain * scene).astype(dtype), ((0, 0), (margin, 0), (0, 0)), constant_values=nodata
+    )
+    tags = [(42113, "s", 0, repr(np.array(nodata).item()))]
+    tifffile.imwrite(folder / "a.tif", stored.squeeze(), photometric=1 if is_gray else 2, extratags=tags)
+    Image.fromarray(np.pad(truth, ((0, 0), (margin, 0)))).save(folder / "a.png")
+
+    picture = segmenter.prepare(ImageReader().read(folder / "a.tif"))
+    plain = asa(segmenter(np.uint8(scene), 30).labels, truth)
+    assert asa(segmenter(picture, 30).labels[:, margin:], truth) > plain - 0.01
+
+    dataset = FolderDataset(folder)
+    evaluated = segmenter.prepare(dataset[0].image_rgb, **NetworkMethod("", segmenter).inputs_of(dataset[0]))
+    np.testing.assert_array_equal(evaluated.array, picture.array)
+    np.testing.assert_array_equal(ContourCrops(dataset, Recipe()).draw_image(0).image_rgb, picture.array)
+
+
+SPARSE = {
+    "cells": (np.s_[20:26, 30:36], np.s_[20:26, 36:42]),
+    "lines of one pixel": (np.s_[20, 30:50], np.s_[60:80, 30]),
+}
+
+
+@pytest.mark.parametrize("kind", SPARSE)
+@pytest.mark.parametrize(
+    ("dtype", "levels"),
+    [
+        ("uint8", (10, 60, 110)),
+        ("uint8", (240, 190, 140)),
+        ("uint16", (100, 9000, 20_000)),
+        ("int16", (-900, 40, 900)),
+    ],
+)
+def test_sparse_objects_are_not_clipped(kind, dtype, levels):
+    background, *of_objects = levels
+    image = np.random.default_rng(0).normal(background, 1, (300, 300, 3))
+    for window, level in zip(SPARSE[kind], of_objects, strict=True):
+        image[..., 1][window] = level
+    first, second = (scale(image.astype(dtype))[..., 1][window].mean() for window in SPARSE[kind])
+    assert abs(first - second) >= 49
+    assert 0 < second < 255
+
+
+def test_clusters_of_hot_pixels_do_not_darken_an_image():
+    image = 2 * np.uint16(IMAGE)
+    image[:2, :2] = image[50:52, 70:72] = 65_535
+    assert scale(image).std() > 0.45 * IMAGE.std()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["mask", "masked array", "alpha"])
+def test_invalid_pixels_do_not_change_the_labels(segmenter, kind):
+    results = []
+    for value in (0, 255):
+        image, inside = (
+            np.pad(DARK, ((0, 0), (0, 40), (0, 0)), constant_values=value),
+            np.zeros((128, 211), bool),
+        )
+        inside[:, :-40] = True
+        inputs = {
+            "mask": image,
+            "masked array": np.ma.array(image, mask=np.dstack(3 * [~inside])),
+            "alpha": np.dstack([image, np.uint8(255 * inside)]),
+        }
+        results.append(segmenter(inputs[kind], 60, mask=inside if kind == "mask" else None).labels[:, :-40])
+    np.testing.assert_array_equal(*results)
+    assert color_error(results[0]) < 1.25 * color_error(segmenter(IMAGE, 60).labels)
+
+
+@pytest.mark.parametrize("bands", [(1, 2), (1, 2, 2), (3, 1, 2)])
+def test_a_weak_band_keeps_its_structure(tmp_path, bands):
+    scene, _ = draw_disks(0, (64, 80))
+    tifffile.imwrite(
+        tmp_path / "a.tif", np.uint16(scene * [200, 2, 30] + 500).transpose(2, 0, 1), photometric=1
+    )
+    assert (np.ptp(read_image(tmp_path / "a.tif", bands=bands), axis=(0, 1)) > 220).all()
+
+
+@pytest.mark.parametrize("bands", [None, (1, 2, 3)])
+def test_colors_are_not_balanced(tmp_path, bands):
+    tifffile.imwrite(tmp_path / "a.tif", np.uint16(IMAGE) * np.uint16([10, 257, 257]), photometric="rgb")
+    image_rgb = read_image(tmp_path / "a.tif", bands=bands)
+    assert image_rgb[..., 0].max() <= 10
+    np.testing.assert_array_equal(image_rgb[..., 1:], IMAGE[..., 1:])
+
+
+def test_normalized_floats_are_rejected_in_python(segmenter):
+    with pytest.raises(InputError, match=r"must have floats in \[0, 1\]"):
+        segmenter(IMAGE / 64 - 2, 20)
+
+
+def test_the_function_like_slic_stretches_despite_hot_pixels():
+    image = with_hot_pixels(np.uint16(IMAGE), 65_535)
+    assert color_error(superpixels(image, 60)) < 1.15 * color_error(superpixels(IMAGE, 60))
+
+
+@pytest.mark.parametrize(
+    ("image", "value_range", "message"),
+    [
+        (np.uint16(IMAGE) + 29_000, None, "black to white is 28"),
+        (np.uint16(IMAGE) + 29_000, (0, 4095), "0 4095 leaves the image almost blank"),
+        (np.uint16(IMAGE), (0, 65_535), "almost blank, because its values range from 0 to 25"),
+        (100 * np.uint16(IMAGE), (0, 255), "almost blank"),
+        (IMAGE, (0, 4095), "has 8 bits, so `value_range` 0 4095 is not applied"),
+        (
+            np.pad(np.uint16(draw_disks(0, (99, 99))[0][..., 0]) + np.arange(29_000, 29_198, 2), 3),
+            None,
+            "little contrast",
+        ),
+    ],
+)
+def test_the_user_is_told_the_range(caplog, image, value_range, message):
+    logged.clear()
+    with caplog.at_level(logging.INFO):
+        scale(image, value_range)
+    assert message in caplog.text
+
+
+def test_overlays_show_the_scaled_image_and_statistics_the_stored_values(tmp_path):
+    pyogrio = pytest.importorskip("pyogrio")
+    Image.fromarray(np.uint16(IMAGE[..., 0]) + 29_000).save(tmp_path / "a.png")
+    outputs = [
+        f"--out={tmp_path / 'o.png'}",
+        f"--save_outlines={tmp_path / 'o.gpkg'}",
+        "--overlay=mean_colors",
+    ]
+    segment.main([str(tmp_path / "a.png"), "--nspix=60", *outputs])
+    assert np.ptp(read_image(tmp_path / "o.png")) > 150
+    about, _, _, fields = pyogrio.raw.read(tmp_path / "o.gpkg")
+    columns = dict(zip(about["fields"], fields, strict=True))
+    mean = np.average(columns["mean_1"], weights=columns["n_pixels"])
+    assert mean == pytest.approx(29_000 + IMAGE[..., 0].mean())
+
+
+@pytest.mark.parametrize(
+    ("layout", "gain"), [("gray16le", 8), ("gray10le", 2), ("gbrp12le", 4), ("tif", 8), ("folder", 8)]
+)
+def test_videos_are_scaled_from_their_stored_values(tmp_path, layout, gain):
+    av = pytest.importorskip("av")
+    gray, path = np.uint16(IMAGE[:64, :96, 0]), tmp_path / ("a.tif" if layout == "tif" else "a.mkv")
+    frames = np.stack(2 * [300 + gain * gray])
+    if layout == "tif":
+        tifffile.imwrite(path, frames)
+    elif layout == "folder":
+        path = tmp_path / "clip"
+        write_frames(path, frames)
+    else:
+        with av.open(path, "w") as container:
+            stream = container.add_stream("ffv1", rate=10, width=96, height=64, pix_fmt=layout)
+            for frame in frames:
+                pixels = frame if layout.startswith("gray") else np.dstack(3 * [frame])
+                container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, format=layout)))
+            container.mux(stream.encode())
+    first, _ = open_video(path, reader=ImageReader((300, 300 + gain * 255))).read()
+    np.testing.assert_allclose(first[..., 1], gray, atol=1)
+    assert np.ptp(next(open_video(path).read())) > 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", FAINT)
+def test_faint_images_are_segmented_like_the_original(segmenter, kind):
+    assert color_error(segmenter(FAINT[kind], 60).labels) < 1.1 * color_error(segmenter(IMAGE, 60).labels)
+
+
+def test_a_value_range_overrides_the_stretching(segmenter):
+    plain = color_error(segmenter(IMAGE, 60).labels)
+    assert color_error(segmenter(DARK, 60, value_range=(0, 255)).labels) > 1.2 * plain
+    assert segmenter(DARK, 60, value_range=(0, 25)).image_rgb.max() == 255
+
+
+@pytest.mark.parametrize(("span", "is_kept"), [(255, True), (140, True), (116, True), (100, False)])
+def test_only_images_of_low_contrast_are_stretched(span, is_kept):
+    image = np.uint8(np.rint(IMAGE * (span / 255)))
+    assert np.array_equal(scale(image), image) == is_kept
+    assert np.array_equal(scale(257 * np.uint16(image)), image) == is_kept
+
+
+@pytest.mark.parametrize(("dtype", "mean"), [("uint8", 40), ("uint16", 29_000), ("int16", -500)])
+def test_blank_images_stay_blank(dtype, mean):
+    assert np.ptp(scale(np.full(IMAGE.shape, mean, dtype))) == 0
+    assert scale(np.random.default_rng(0).normal(mean, 2, IMAGE.shape).astype(dtype)).std() < 10
+
+
+def test_results_keep_the_given_values(segmenter):
+    regions = segmenter(DARK, 60)
+    np.testing.assert_array_equal(regions.image_rgb, DARK)
+    assert regions.colors.max() <= DARK.max()
+    np.testing.assert_array_equal(Tracker(segmenter, 60)(DARK).superpixels.image_rgb, DARK)
+
+
+def test_each_image_of_a_batch_has_its_own_contrast(segmenter):
+    labels = segmenter.labels(torch.from_numpy(np.stack([IMAGE, DARK])).movedim(-1, 1), 60)
+    assert agreement(labels[1].numpy(), segmenter(DARK, 60).labels) > 0.99
+
+
+def brightness_of_frames(is_lit):
+    """Return how bright the same dark pixels become in each frame of a video, in which a lamp may be lit."""
+    lit, video = DARK.copy(), VideoContrast()
+    lit[:20, :20] = 200
+    frames = [video.update(accept_image(lit if each else DARK)) for each in is_lit]
+    return [scale_image(frame)[20:].mean() for frame in frames]
+
+
+def test_a_flash_affects_only_its_own_frame():
+    before, _, flash, after = brightness_of_frames([False, False, True, False])
+    assert before == after > 5 * flash
+
+
+def test_a_blinking_light_lowers_the_gain_until_it_has_stopped():
+    first, *others, last = brightness_of_frames([False, True, False, True, *49 * [False], False])
+    assert set(others[2:-1]) == {DARK[20:].mean()}
+    assert first == last > 5 * others[2]
+
+
+def test_tracks_of_16_bits_survive_a_bright_object(segmenter):
+    tracker, frame = Tracker(segmenter, 30), 4 * np.uint16(IMAGE) + 20_000
+    first = tracker(frame)
+    frame[:12, :12] = 24_000
+    second = tracker(frame)
+    assert not second.is_shot_change
+    assert len(set(first.track_ids) & set(second.track_ids)) > 15
+
+
+def test_the_commands_stretch_videos_unless_a_value_range_is_given(tmp_path):
+    h5py = pytest.importorskip("h5py")
+    write_frames(tmp_path / "clip", [DARK, np.roll(DARK, 1, axis=1)])
+    errors = []
+    for name, options in {"a.h5": [], "b.h5": ["--value_range", "0", "255"]}.items():
+        segment.main(
+            [f"--video={tmp_path / 'clip'}", "--nspix=60", f"--save_labels={tmp_path / name}", *options]
+        )
+        with h5py.File(tmp_path / name) as file:
+            errors.append(color_error(file["labels"][0]))
+    assert errors[1] > 1.2 * errors[0]
+
+
+@pytest.mark.slow
+def test_evaluation_stretches_like_inference(segmenter, tmp_path):
+    truth = np.int32(np.asarray(Image.fromarray(IMAGE).convert("L")) > 100)
+    write_scenes(tmp_path, [make_scene()._replace(image_rgb=DARK, annotations=[truth])])
+    argv = [f"--data_root={tmp_path}", "--nspix=60", "--nworkers=0", "--metrics=asa"]
+    ((stretched,),) = eval_base_model.main(argv).values()
+    ((as_given,),) = eval_base_model.main([*argv, "--value_range", "0", "255"]).values()
+    assert stretched["asa"] > as_given["asa"] + 0.01
+
+
+def test_training_crops_are_stretched_like_their_whole_image():
+    def first_crop(image_rgb):
+        scenes = [make_scene(shape=IMAGE.shape[:2])._replace(image_rgb=image_rgb)]
+        settings = Recipe(), RunSettings(n_workers=0), torch.device("cpu")
+        return next(
+            training_batches(scenes, {"a": (lambda images: ContourCrops(images, Recipe()), 1)}, *settings)
+        )["a"]["image_rgb"]
+
+    assert (first_crop(DARK) - first_crop(IMAGE)).abs().mean() < 0.05

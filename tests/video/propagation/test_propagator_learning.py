@@ -1,0 +1,21 @@
+"""Training improves the propagation network."""
+
+from types import SimpleNamespace
+
+import lib
+from lib.training.propagation.sweeps import validate
+from lib.training.scenes.propagation_clips import ClipGenerator
+from lib.video.propagation.propagator import Propagator
+from scenes import move_disks
+
+
+def test_training_raises_the_iou_on_one_fixed_clip(monkeypatch, davis_root, tmp_path):
+    frames, labels = move_disks([[(row, 20 + 3 * idx) for idx in range(5)] for row in (18, 46)], (64, 64))
+    clip = SimpleNamespace(frames=frames, labels=labels, n_static=0)
+    monkeypatch.setattr(ClipGenerator, "make_clip", lambda self: clip)
+    dataset = lib.DAVISDataset(davis_root, davis_root / "both.txt")
+    examples = lib.build_examples(dataset, dataset, 1, "training")
+
+    lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=24, seed=0)
+    trained = lib.load_propagator(tmp_path / "model.pth")
+    assert validate(trained, examples) > validate(Propagator(), examples)
