@@ -3,21 +3,69 @@
 The search covers --pos_scale, --niter, --fine_factor and --merge_pos_scale of the inference scripts.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import lib
 from lib import cli
-from lib.cli.datasets import open_flow, take_split
+from lib.checkpoints.weights import LoadedModel, load_model
+from lib.cli.datasets import open_dataset, open_flow, take_split
 from lib.cli.types import existing_dir, weight_file
+from lib.datasets.provenance import warn_of_training_images
+from lib.datasets.splits import FOR_TUNING
+from lib.evaluation.settings_choice import ChosenSettings, choose_settings
+from lib.files.atomic import check_output_file
 from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
+from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
+from lib.segmenter import Segmenter
 
 EXAMPLES = ("python %(prog)s --weights fast --data_root data --out tuned.pth",)
+
+
+def main(argv: Sequence[str] | None = None) -> ChosenSettings:
+    args = build_parser().parse_args(argv)
+    splits = {"bsds_root": ["val"], "data_root": [], "davis_root": [args.davis_split]}
+    sources = [source for source in splits if getattr(args, source) is not None]
+    if len(sources) != 1:
+        raise InputError("give one of --bsds_root, --data_root and --davis_root")
+    if str(args.weights) == NO_NETWORK:
+        raise InputError(f"--weights {NO_NETWORK}: expected a checkpoint to store the settings in")
+    loaded = load_checked_model(args)
+    if (args.out or args.weights).resolve() in SHIPPED_WEIGHTS.values():
+        raise InputError(f"{args.out or args.weights} is a pretrained model; name another file with --out")
+    if args.out:
+        check_output_file("out", args.out, (".pth", ".safetensors"))
+    else:
+        check_output_file("weights", args.weights, (args.weights.suffix.lower(),))
+    device = resolve_device(args.device)
+    segmenter = Segmenter(loaded.model, loaded.scales, device=device, merging=loaded.merging)
+    dataset: Any = open_dataset(args, sources[0], *splits[sources[0]])
+    if args.data_root:
+        dataset = take_split(dataset, "tuning", FOR_TUNING)
+        dataset.extras = cli.check_channels(args, loaded, dataset.extras)
+    elif loaded.kind == COMPOSITE:
+        open_flow(args, loaded.model, dataset)
+    warn_of_training_images({args.weights.name: args.weights}, dataset, "validation data")
+    figure = "mean_iou" if args.davis_root else "asa"
+    return choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out)
+
+
+def load_checked_model(args: argparse.Namespace) -> LoadedModel:
+    """Load the model of `--weights`, and check that the options give the channels that it takes as input."""
+    loaded = load_model(args.weights)
+    if loaded.kind != COMPOSITE:
+        if args.davis_optflow_folder:
+            raise InputError(
+                f"--davis_optflow_folder is for a composite model, but {args.weights} is a base model"
+            )
+        return loaded
+    if loaded.model.inputs.is_flow and not args.davis_root:
+        advice = "give --davis_root, or train on your own videos with --choose_settings"
+        raise InputError(f"{args.weights} is a composite model for optical flow; {advice}")
+    args.comp_model_weights, args.deepfdim, args.optflow_deepfdim = args.weights, None, None
+    return cli.load_composite(args)
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -58,52 +106,6 @@ def build_parser() -> argparse.ArgumentParser:
     davis = "use these DAVIS videos: train, val, or a text file with one video per line"
     parser.add_argument("--davis_split", default="val", help=davis)
     return parser
-
-
-def main(argv: Sequence[str] | None = None) -> lib.ChosenSettings:
-    args = build_parser().parse_args(argv)
-    splits = {"bsds_root": ["val"], "data_root": [], "davis_root": [args.davis_split]}
-    sources = [source for source in splits if getattr(args, source) is not None]
-    if len(sources) != 1:
-        raise InputError("give one of --bsds_root, --data_root and --davis_root")
-    if str(args.weights) == NO_NETWORK:
-        raise InputError(f"--weights {NO_NETWORK}: expected a checkpoint to store the settings in")
-    loaded = load_checked_model(args)
-    if (args.out or args.weights).resolve() in SHIPPED_WEIGHTS.values():
-        raise InputError(f"{args.out or args.weights} is a pretrained model; name another file with --out")
-    if args.out:
-        lib.check_output_file("out", args.out, (".pth", ".safetensors"))
-    else:
-        lib.check_output_file("weights", args.weights, (args.weights.suffix.lower(),))
-    device = lib.resolve_device(args.device)
-    segmenter = lib.Segmenter(loaded.model, loaded.scales, device=device, merging=loaded.merging)
-    dataset: Any = cli.open_dataset(args, sources[0], *splits[sources[0]])
-    if args.data_root:
-        from lib.datasets.splits import FOR_TUNING  # This import loads PyTorch.
-
-        dataset = take_split(dataset, "tuning", FOR_TUNING)
-        dataset.extras = cli.check_channels(args, loaded, dataset.extras)
-    elif loaded.kind == COMPOSITE:
-        open_flow(args, loaded.model, dataset)
-    lib.warn_of_training_images({args.weights.name: args.weights}, dataset, "validation data")
-    figure = "mean_iou" if args.davis_root else "asa"
-    return lib.choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out)
-
-
-def load_checked_model(args: argparse.Namespace) -> lib.LoadedModel:
-    """Load the model of `--weights`, and check that the options give the channels that it takes as input."""
-    loaded = lib.load_model(args.weights)
-    if loaded.kind != COMPOSITE:
-        if args.davis_optflow_folder:
-            raise InputError(
-                f"--davis_optflow_folder is for a composite model, but {args.weights} is a base model"
-            )
-        return loaded
-    if loaded.model.inputs.is_flow and not args.davis_root:
-        advice = "give --davis_root, or train on your own videos with --choose_settings"
-        raise InputError(f"{args.weights} is a composite model for optical flow; {advice}")
-    args.comp_model_weights, args.deepfdim, args.optflow_deepfdim = args.weights, None, None
-    return cli.load_composite(args)
 
 
 if __name__ == "__main__":

@@ -4,15 +4,15 @@ The network maps scaled input channels to pixel features. Clustering and region 
 docs/library.md describes the input channels.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-import lib
 from lib import cli
+from lib.checkpoints.weights import load_model
 from lib.cli.types import weight_file
+from lib.datasets.provenance import inherit_training_data
+from lib.outputs.export import export_model
 
 EXAMPLES = (
     "python %(prog)s --weights fast --out fast.onnx",
@@ -44,7 +44,7 @@ def build_parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> tuple[int, int, float]:
     args = build_parser().parse_args(argv)
 
-    return lib.export_model(lib.load_model(args.weights), args.out, lib.inherit_training_data([args.weights]))
+    return export_model(load_model(args.weights), args.out, inherit_training_data([args.weights]))
 
 
 if __name__ == "__main__":

@@ -5,8 +5,6 @@ OUT_DIR/images/VIDEO/00000.png and so on. Colors of more than 8 bits and floats 
 White in a 10-bit color video is 1023, and becomes 65535 in its frames. Gray videos keep their values.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys
@@ -15,20 +13,21 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-import lib
+import numpy as np
+import tifffile
+from PIL import Image
+from tqdm import tqdm
+
 from lib import cli
 from lib.cli.types import FLAG, non_negative_int
+from lib.files.atomic import name_failed_write, own_folder
+from lib.files.values import read_values
+from lib.files.videos import FRAME_SUFFIXES, Video, open_video
+from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.runtime.errors import InputError, count_text, missing_path
 from lib.runtime.notices import RESULT, hides_progress
 from lib.runtime.signals import stop_flag
-
-if TYPE_CHECKING:
-    import numpy as np
-
-    from lib.files.videos import Video
-    from lib.pipeline.preprocessing.raw_image import RawImage
 
 logger = logging.getLogger(__name__)
 
@@ -72,8 +71,6 @@ def build_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> list[Path]:
     """Return the folder of each video."""
-    from lib.files.atomic import name_failed_write
-
     parser = build_parser()
     args = parser.parse_args(argv)
     numbers = range(args.first, sys.maxsize if args.last is None else args.last + 1)
@@ -82,10 +79,10 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
     parent = args.out_dir / ("masks" if args.masks else "images")
     folders = [parent / path.stem for path in args.videos]
     _check_paths(args.videos, folders, numbers, overwrite=args.overwrite)
-    with lib.own_folder(args.out_dir), name_failed_write(parent):
+    with own_folder(args.out_dir), name_failed_write(parent):
         # No folder changes before all videos are decoded, and all files that they replace are checked.
         with stop_flag.raises_at_once():
-            videos = [lib.open_video(path, has_labels=args.masks) for path in args.videos]
+            videos = [open_video(path, has_labels=args.masks) for path in args.videos]
         for path, video in zip(args.videos, videos, strict=True):
             if args.first >= len(video):
                 raise InputError(f"--first {args.first}: {path} has only the frames 0 to {len(video) - 1}")
@@ -106,8 +103,6 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
 
 def write_frames(video: Video, folder: Path, numbers: range, *, has_labels: bool) -> None:
     """Write those frames of a video that have one of the `numbers` to a new folder."""
-    from tqdm import tqdm
-
     folder.mkdir()
     frames = islice(enumerate(video.read_raw()), numbers.start, numbers.stop)
     n_frames = min(len(video), numbers.stop) - numbers.start
@@ -135,16 +130,12 @@ def _check_paths(videos: Sequence[Path], folders: Sequence[Path], numbers: range
 
 def _list_numbered(folder: Path, numbers: range) -> list[Path]:
     """List the images that are named by one of the `numbers` alone. They may be frames or masks."""
-    files = (file for file in sorted(folder.glob("*")) if file.suffix.lower() in lib.FRAME_SUFFIXES)
+    files = (file for file in sorted(folder.glob("*")) if file.suffix.lower() in FRAME_SUFFIXES)
     return [file for file in files if file.stem.isdecimal() and int(file.stem) in numbers]
 
 
 def _protect_annotations(files: Sequence[Path], staged: Path, *, has_labels: bool) -> None:
     """Raise `InputError` unless each file equals its replacement in `staged`, or is evidently a frame."""
-    import numpy as np
-
-    from lib.files.values import read_values
-
     advice = "nothing was changed; move the masks away and delete the old frames, or choose another --out_dir"
     by_number: dict[int, Path] = {}
     for file in files:
@@ -161,8 +152,6 @@ def _protect_annotations(files: Sequence[Path], staged: Path, *, has_labels: boo
 
 def _is_natural_image(values: np.ndarray) -> bool:
     """Return True if an image (H, W, C) has more texture than any label map, and is not a cut-out."""
-    import numpy as np
-
     gray = values[..., :3].mean(axis=2)
     if np.isnan(gray).any() or len(np.unique(gray)) < _MIN_LEVELS:
         return False
@@ -184,10 +173,6 @@ def _replace_frames(folder: Path, staged: Path, numbers: range) -> None:
 
 def _write_frame(frame: RawImage, stem: Path, *, has_labels: bool) -> None:
     """Write a frame without loss, and add the file extension to its path."""
-    import numpy as np
-    import tifffile
-    from PIL import Image
-
     pixels, is_gray = frame.colors, frame.colors.shape[2] == 1
     if pixels.dtype == np.uint8:
         pixels = 255 - pixels if frame.is_inverted else pixels

@@ -13,7 +13,7 @@ _FOLDER = str(Path(__file__).resolve().parent / ".ci" / "redirect")
 if _FOLDER not in sys.path:
     sys.path.append(_FOLDER)
 
-dependencies = ["torch", "numpy", "scipy", "skimage", "PIL", "tifffile", "shapely", "filelock", "lazy_loader"]
+dependencies = ["torch", "numpy", "scipy", "skimage", "PIL", "tifffile", "shapely", "filelock"]
 
 
 def ssn(weights: str = DEFAULT_MODEL, **options: Any) -> Segmenter:

@@ -6,10 +6,14 @@ The base model uses optical flow, depth or other extra channels without any trai
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-import lib
 from lib import cli
 from lib.cli.inference import InferenceParser, parse_inference_args, segment_inputs
+from lib.inference.image_files import RunSummary
+
+if TYPE_CHECKING:
+    from lib.inference.video_files import VideoSummary
 
 DEMO_IMAGE = cli.REPO_ROOT / "demo" / "cat.jpg"
 EXAMPLES = (
@@ -24,7 +28,7 @@ def build_parser() -> cli.Parser:
     return InferenceParser(__doc__, examples=EXAMPLES, demo_image=DEMO_IMAGE, weights="base_model_weights")
 
 
-def main(argv: Sequence[str] | None = None) -> lib.RunSummary | lib.VideoSummary:
+def main(argv: Sequence[str] | None = None) -> RunSummary | VideoSummary:
     args = parse_inference_args(build_parser(), argv)
     return segment_inputs(args, cli.load_base(args), args.base_model_weights)
 

@@ -10,11 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-import lib
 from lib import cli
+from lib.checkpoints.weights import load_model
 from lib.cli.inference import InferenceParser, parse_inference_args, segment_inputs, segment_with_channels
+from lib.inference.image_files import RunSummary
 from lib.runtime.defaults import BASE, DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
+
+if TYPE_CHECKING:
+    from lib.inference.video_files import VideoSummary
 
 DEMO_DIR = cli.REPO_ROOT / "demo"
 DEMO_IMAGE = DEMO_DIR / "clip" / "00001.jpg"
@@ -32,13 +37,13 @@ def build_parser() -> cli.Parser:
     return parser
 
 
-def main(argv: Sequence[str] | None = None) -> lib.RunSummary | lib.VideoSummary:
+def main(argv: Sequence[str] | None = None) -> RunSummary | VideoSummary:
     args = parse_inference_args(build_parser(), argv)
     is_demo = args.video is None and [Path(image).resolve() for image in args.image] == [DEMO_IMAGE]
     if is_demo and args.flow is None and args.optflow_data is None:
         args.flow_paths = [DEMO_FLOW]
     if cli.channel_options(args) is not None and args.comp_model_weights == DEFAULT_COMPOSITE_WEIGHTS:
-        base = lib.load_model(DEFAULT_BASE_WEIGHTS, kind=BASE, n_learned_features=args.deepfdim)
+        base = load_model(DEFAULT_BASE_WEIGHTS, kind=BASE, n_learned_features=args.deepfdim)
         return segment_inputs(args, base, DEFAULT_BASE_WEIGHTS)
     return segment_with_channels(args)
 

@@ -13,9 +13,8 @@ import logging
 import textwrap
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
-import lib
 from inference_base_model import DEMO_IMAGE
 from lib import cli
 from lib.cli.inference import (
@@ -25,8 +24,12 @@ from lib.cli.inference import (
     segment_inputs,
     segment_with_channels,
 )
+from lib.inference.image_files import RunSummary
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.importing import PACKAGE, SCRIPTS
+
+if TYPE_CHECKING:
+    from lib.inference.video_files import VideoSummary
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +54,7 @@ def build_parser() -> cli.Parser:
     return parser
 
 
-def main(argv: Sequence[str] | None = None) -> lib.RunSummary | lib.VideoSummary:
+def main(argv: Sequence[str] | None = None) -> RunSummary | VideoSummary:
     parser = build_parser()
     args = parse_inference_args(parser, argv)
     names_base = args.base_model_weights is not parser.get_default("base_model_weights")

@@ -5,20 +5,27 @@ of BSDS500 and DAVIS. The first stage learns to select objects, and the second o
 backgrounds. Held-out images choose the checkpoint of the first stage. The defaults need 8 GB of memory.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-import lib
 from lib import cli
 from lib.cli.types import existing_dir, non_negative_int, positive_int
+from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import DAVISDataset
+from lib.datasets.folder import FolderDataset
+from lib.datasets.ground_truth import check_mask_sizes
+from lib.files.atomic import own_folder
+from lib.interactive.network import load_click_network
+from lib.optflow.estimation import NEEDS_OPENCV
 from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
+from lib.training.clicks.examples import build_click_examples, split_by_content
+from lib.training.clicks.run import finetune_on_backgrounds, train_click_network
+from lib.training.scenes.click_scenes import ClickData
 
 EXAMPLES = (
     "python %(prog)s --duts_root DUTS-TR --coco_root COCO_MVal --bsds_root BSR --davis_root DAVIS2017",
@@ -30,6 +37,48 @@ SCENES_PER_VALIDATION_SCENE = 20
 FIRST_STAGE_NAME = "objects_model.pth"
 # These training images of BSDS500 are also in the GrabCut benchmark, which calls the first one 124080.
 IN_GRABCUT = {"124084", "153077", "153093", "181079", "209070", "271008", "326038", "388016", "65019"}
+
+
+def main(argv: Sequence[str] | None = None) -> Path:
+    """Train, and return the path of the checkpoint."""
+    args = build_parser().parse_args(argv)
+    need("cv2", NEEDS_OPENCV)
+    out, first_stage = args.out_dir / CLICK_WEIGHTS.name, args.out_dir / FIRST_STAGE_NAME
+    if out.exists():
+        raise InputError(f"{out} exists and would be overwritten; choose another --out_dir")
+    if first_stage.exists() and not args.init_weights:
+        advice = "give it as --init_weights, or choose another --out_dir"
+        raise InputError(f"{first_stage} exists and would be overwritten; {advice}")
+    network = load_click_network(args.init_weights) if args.init_weights else None
+    n_scenes = args.n_scenes or (N_FINETUNING_SCENES if args.init_weights else N_SCENES)
+    n_steps = args.train_iter or (N_FINETUNING_STEPS if args.init_weights else N_STEPS)
+    train_data, val_data = open_data(args)
+
+    with own_folder(args.out_dir):
+        n_val_scenes = max(1, n_scenes // SCENES_PER_VALIDATION_SCENE)
+        val = build_click_examples(val_data, n_val_scenes, "validation")
+        train = build_click_examples(train_data, n_scenes, "training")
+        if network is None:
+            logging.info("training on objects")
+            train_click_network(train, val, first_stage, n_steps=n_steps, seed=args.seed)
+            network = load_click_network(first_stage)
+            n_steps = math.ceil(n_steps * N_FINETUNING_STEPS / N_STEPS)
+        logging.info("fine-tuning on backgrounds")
+        finetune_on_backgrounds(network, train, val, out, n_steps=n_steps, seed=args.seed)
+    logging.log(RESULT, "saved the network; use it with Superpixels.selector(weights=%r)", str(out))
+    return out
+
+
+def open_data(args: Namespace) -> list[ClickData]:
+    """Return the images to train on, and those to validate on."""
+    videos = [DAVISDataset(args.davis_root, split, parameter="davis_root") for split in ("train", "val")]
+    stills = BSDSDataset(args.bsds_root, "train")
+    kept = [idx for idx, file in enumerate(stills.image_files) if file.stem not in IN_GRABCUT]
+    instances = FolderDataset(args.coco_root, label_places=["gt"], parameter="coco_root")
+    salient = FolderDataset(args.duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
+    check_mask_sizes(salient, instances, stills)
+    splits = [*map(split_by_content, (salient, instances, stills.subset(kept))), videos]
+    return [ClickData(*split) for split in zip(*splits, strict=True)]
 
 
 def build_parser() -> cli.Parser:
@@ -60,48 +109,6 @@ def build_parser() -> cli.Parser:
     text = f"write the final checkpoint, {CLICK_WEIGHTS.name}, and its log to this folder"
     parser.add_argument("--out_dir", type=Path, default=Path("log_clicks"), metavar="DIR", help=text)
     return parser
-
-
-def main(argv: Sequence[str] | None = None) -> Path:
-    """Train, and return the path of the checkpoint."""
-    args = build_parser().parse_args(argv)
-    need("cv2", lib.NEEDS_OPENCV)
-    out, first_stage = args.out_dir / CLICK_WEIGHTS.name, args.out_dir / FIRST_STAGE_NAME
-    if out.exists():
-        raise InputError(f"{out} exists and would be overwritten; choose another --out_dir")
-    if first_stage.exists() and not args.init_weights:
-        advice = "give it as --init_weights, or choose another --out_dir"
-        raise InputError(f"{first_stage} exists and would be overwritten; {advice}")
-    network = lib.load_click_network(args.init_weights) if args.init_weights else None
-    n_scenes = args.n_scenes or (N_FINETUNING_SCENES if args.init_weights else N_SCENES)
-    n_steps = args.train_iter or (N_FINETUNING_STEPS if args.init_weights else N_STEPS)
-    train_data, val_data = open_data(args)
-
-    with lib.own_folder(args.out_dir):
-        n_val_scenes = max(1, n_scenes // SCENES_PER_VALIDATION_SCENE)
-        val = lib.build_click_examples(val_data, n_val_scenes, "validation")
-        train = lib.build_click_examples(train_data, n_scenes, "training")
-        if network is None:
-            logging.info("training on objects")
-            lib.train_click_network(train, val, first_stage, n_steps=n_steps, seed=args.seed)
-            network = lib.load_click_network(first_stage)
-            n_steps = math.ceil(n_steps * N_FINETUNING_STEPS / N_STEPS)
-        logging.info("fine-tuning on backgrounds")
-        lib.finetune_on_backgrounds(network, train, val, out, n_steps=n_steps, seed=args.seed)
-    logging.log(RESULT, "saved the network; use it with Superpixels.selector(weights=%r)", str(out))
-    return out
-
-
-def open_data(args: Namespace) -> list[lib.ClickData]:
-    """Return the images to train on, and those to validate on."""
-    videos = [lib.DAVISDataset(args.davis_root, split, parameter="davis_root") for split in ("train", "val")]
-    stills = lib.BSDSDataset(args.bsds_root, "train")
-    kept = [idx for idx, file in enumerate(stills.image_files) if file.stem not in IN_GRABCUT]
-    instances = lib.FolderDataset(args.coco_root, label_places=["gt"], parameter="coco_root")
-    salient = lib.FolderDataset(args.duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
-    lib.check_mask_sizes(salient, instances, stills)
-    splits = [*map(lib.split_by_content, (salient, instances, stills.subset(kept))), videos]
-    return [lib.ClickData(*split) for split in zip(*splits, strict=True)]
 
 
 if __name__ == "__main__":

@@ -4,22 +4,48 @@ It trains on clips that are generated from the training splits of DAVIS and BSDS
 labels of DAVIS 2017 if it gets them. The defaults need 5 GB of memory.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from pathlib import Path
 
-import lib
 from lib import cli
 from lib.cli.types import existing_dir, non_negative_int, positive_int
+from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import DAVISDataset
+from lib.files.atomic import own_folder
+from lib.optflow.estimation import NEEDS_OPENCV
 from lib.runtime.defaults import HOLD_OUT_EVERY, PROPAGATION_WEIGHTS
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
+from lib.training.propagation.examples import build_examples
+from lib.training.propagation.sweeps import train_propagator
 
 EXAMPLES = ("python %(prog)s --davis_root DAVIS2017 --bsds_root BSR --out_dir log_propagation",)
 
 CLIPS_PER_VALIDATION_CLIP = 12
+
+
+def main(argv: Sequence[str] | None = None) -> Path:
+    """Train, and return the path of the checkpoint."""
+    args = build_parser().parse_args(argv)
+    need("cv2", NEEDS_OPENCV)
+    out = args.out_dir / PROPAGATION_WEIGHTS.name
+    if out.exists():
+        raise InputError(f"{out} exists and would be overwritten; choose another --out_dir")
+    videos, val_videos = (
+        DAVISDataset(args.davis_root, split, parameter="davis_root") for split in ("train", "val")
+    )
+    stills = BSDSDataset(args.bsds_root, "train")
+    val_stills = stills.subset(range(0, len(stills), HOLD_OUT_EVERY))
+    stills = stills.subset([idx for idx in range(len(stills)) if idx % HOLD_OUT_EVERY] or [0])
+
+    with own_folder(args.out_dir):
+        train = build_examples(videos, stills, args.n_clips, "training")
+        n_val_clips = max(1, args.n_clips // CLIPS_PER_VALIDATION_CLIP)
+        val = build_examples(val_videos, val_stills, n_val_clips, "validation")
+        train_propagator(train, val, out, n_steps=args.train_iter, seed=args.seed)
+    logging.log(RESULT, "saved the network; use it with propagate_masks.py --propagation_weights %s", out)
+    return out
 
 
 def build_parser() -> cli.Parser:
@@ -39,29 +65,6 @@ def build_parser() -> cli.Parser:
     text = f"write the best checkpoint, {PROPAGATION_WEIGHTS.name}, and its log to this folder"
     parser.add_argument("--out_dir", type=Path, default=Path("log_propagation"), metavar="DIR", help=text)
     return parser
-
-
-def main(argv: Sequence[str] | None = None) -> Path:
-    """Train, and return the path of the checkpoint."""
-    args = build_parser().parse_args(argv)
-    need("cv2", lib.NEEDS_OPENCV)
-    out = args.out_dir / PROPAGATION_WEIGHTS.name
-    if out.exists():
-        raise InputError(f"{out} exists and would be overwritten; choose another --out_dir")
-    videos, val_videos = (
-        lib.DAVISDataset(args.davis_root, split, parameter="davis_root") for split in ("train", "val")
-    )
-    stills = lib.BSDSDataset(args.bsds_root, "train")
-    val_stills = stills.subset(range(0, len(stills), HOLD_OUT_EVERY))
-    stills = stills.subset([idx for idx in range(len(stills)) if idx % HOLD_OUT_EVERY] or [0])
-
-    with lib.own_folder(args.out_dir):
-        train = lib.build_examples(videos, stills, args.n_clips, "training")
-        n_val_clips = max(1, args.n_clips // CLIPS_PER_VALIDATION_CLIP)
-        val = lib.build_examples(val_videos, val_stills, n_val_clips, "validation")
-        lib.train_propagator(train, val, out, n_steps=args.train_iter, seed=args.seed)
-    logging.log(RESULT, "saved the network; use it with propagate_masks.py --propagation_weights %s", out)
-    return out
 
 
 if __name__ == "__main__":

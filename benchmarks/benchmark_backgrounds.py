@@ -16,10 +16,11 @@ from pathlib import Path
 import numpy as np
 from scipy import ndimage
 
-import lib
 from benchmarks.benchmark_clicks import find_click, measure_iou
 from lib import cli
 from lib.cli.types import existing_dir, positive_int
+from lib.datasets.folder import FolderDataset
+from lib.training.clicks.examples import split_by_content
 from ssn_superpixels import Segmenter, Superpixels
 
 BACKDROPS = "white", "pale on white", "green", "graded", "shadowed"
@@ -43,8 +44,8 @@ def place_on_backdrop(image_rgb: np.ndarray, is_object: np.ndarray, backdrop: st
 
 def draw_scenes(duts_root: Path, n_objects: int) -> Iterator[tuple[str, np.ndarray, np.ndarray, np.ndarray]]:
     """Yield the name of a background, an image with it, and the masks of the object and of the background."""
-    dataset = lib.FolderDataset(duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
-    _, held_out = lib.split_by_content(dataset)
+    dataset = FolderDataset(duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
+    _, held_out = split_by_content(dataset)
     images = (held_out[idx] for idx in np.random.default_rng(0).permutation(len(held_out)).tolist())
     usable = (image for image in images if 0 < np.mean(image.annotations[0] > 0) < MAX_AREA)
     for image, backdrop in zip(islice(usable, n_objects), cycle(BACKDROPS)):

@@ -13,16 +13,25 @@ from pathlib import Path
 
 import torch
 
-import lib
 from lib import cli
+from lib.checkpoints.weights import load_model
 from lib.cli.types import existing_dir, non_negative_int, positive_int
+from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
-from lib.training import Recipe, RunSettings
+from lib.datasets.videos import add_flow
+from lib.optflow.settings import choose_flow_settings
+from lib.training.build_models import build_adapted_model
+from lib.training.conclusion import conclude
+from lib.training.data import prepare_data
+from lib.training.engine import train
+from lib.training.recipe import Recipe, RunSettings
+from lib.training.run import build_run
 from lib.training.run_folder import find_resumable
+from lib.training.state import Training
 from train_optflow_composite_model import RECIPES
 
 
-def main(argv: Sequence[str] | None = None) -> lib.Training:
+def main(argv: Sequence[str] | None = None) -> Training:
     """Train the control, and write its last weights to best_model.pth."""
     args, preset = build_parser().parse_args(argv), RECIPES["cpu"]
     recipe = Recipe(
@@ -34,26 +43,24 @@ def main(argv: Sequence[str] | None = None) -> lib.Training:
         seed=args.seed,
     )
     torch.manual_seed(recipe.seed)
-    flow_model = lib.load_model("fast_flow").model
+    flow_model = load_model("fast_flow").model
     names = "n_extra_features", "embedding_weight", "boundary_weight"
     resume = find_resumable(args.out_dir) if args.resume else None
-    start = lib.build_adapted_model(
-        lib.load_model("fast"), **{name: getattr(flow_model, name) for name in names}
-    )
+    start = build_adapted_model(load_model("fast"), **{name: getattr(flow_model, name) for name in names})
     # The flow only makes the scenes, such as those with slowed motion. The control never sees it.
     videos = DAVISDataset(args.davis_root, args.davis_train_split)
-    lib.add_flow(videos, lib.choose_flow_settings(flow_model))
-    run = lib.build_run(
-        lib.load_model(resume) if resume else start,
-        lib.prepare_data(videos, {}, resume=resume),
+    add_flow(videos, choose_flow_settings(flow_model))
+    run = build_run(
+        load_model(resume) if resume else start,
+        prepare_data(videos, {}, resume=resume),
         recipe,
         RunSettings(out_dir=args.out_dir, n_workers=preset["nworkers"]),
         torch.device("cpu"),
-        still_images=lib.BSDSDataset(args.bsds_root, "train", "val"),
+        still_images=BSDSDataset(args.bsds_root, "train", "val"),
         resume=resume,
     )
-    lib.train(run)
-    lib.conclude(run, [])
+    train(run)
+    conclude(run, [])
     return run
 
 

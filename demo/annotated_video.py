@@ -10,13 +10,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import lib
 from demo.clicks import CUT_OUT, Click, Marks, View
 from demo.downloads import MAX_MASK_OBJECTS, write_archive
 from demo.notices import collect_warnings
 from demo.segmenting import RecentSuperpixels
 from demo.videos import open_within_limits, write_frames
+from lib.checkpoints.weights import load_model
+from lib.files.images import read_image_shape
 from lib.runtime.errors import InputError
+from lib.segmenter import Segmenter
 
 if TYPE_CHECKING:
     import numpy as np
@@ -85,7 +87,7 @@ class AnnotatedVideo:
         # The copy stays the same if the file of `--video` is moved or overwritten.
         self._video = open_within_limits(Path(shutil.copy(upload, self._folder)), max_megapixels)
         self.frames = write_frames(self._video, self._folder / "frames")
-        self.shape = lib.read_image_shape(self.frames[0])
+        self.shape = read_image_shape(self.frames[0])
         self._segment = segment
         self._source: tuple[str, VideoSource] | None = None  # with its checkpoint
         self._results: list[Result] = []
@@ -167,7 +169,7 @@ class AnnotatedVideo:
         """Return an automatic click for each moving object that the objects of the marks do not cover."""
         from lib.video.discovery.motion import check_motion_channels
 
-        check_motion_channels(lib.load_model(settings.weights).model.n_motion_features)
+        check_motion_channels(load_model(settings.weights).model.n_motion_features)
         if self.annotation(marks).objects and not self.is_propagated(marks, settings.weights):
             self.propagate(marks, settings.weights, device, report)
         found = self._load_model(marks, settings.weights, device).search(self._watch(report))
@@ -182,7 +184,7 @@ class AnnotatedVideo:
 
         source, result = self._source, self.find_result(marks)  # Another thread may call `free_memory`.
         if source is None or source[0] != weights:
-            segmenter = lib.Segmenter.from_checkpoint(weights, device=device)
+            segmenter = Segmenter.from_checkpoint(weights, device=device)
             source = self._source = weights, VideoSource(segmenter, self._video)
         is_outdated = result is not None and result.weights != weights
         return self.annotation(marks).with_model(source[1], is_outdated=is_outdated)

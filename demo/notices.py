@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import lib
+from lib.files.reading import VIDEO_SUFFIXES
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
@@ -43,7 +44,7 @@ def collect_warnings() -> Iterator[list[str]]:
 def reject_videos(*paths: str | None) -> None:
     """Raise `InputError` if a video file is given instead of an image."""
     for path in map(Path, filter(None, paths)):
-        if path.suffix.lower() in lib.VIDEO_SUFFIXES:
+        if path.suffix.lower() in VIDEO_SUFFIXES:
             command = shlex.join(["python", "demo_app.py", "--video", str(path)])
             raise InputError(f"{path.name} is a video; upload it in the field Video, or run {command}")
 

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-import lib
 from demo.clicks import BACKGROUND, Click, Marks, Screen, Stroke, View, add_click
 from demo.commands import build_command, locate_for_command
 from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
@@ -16,7 +15,10 @@ from demo.notices import hide_uploads, reject_videos, reword_for_page
 from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
 from demo.settings import SecondFile, Settings
 from demo.visitor import Edit, Visitor
+from lib.checkpoints.weights import load_model
+from lib.files.images import read_image_shape
 from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS
+from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
 
 if TYPE_CHECKING:
@@ -36,12 +38,12 @@ class Page:
 
     def __init__(self, gr: Any, widgets: Widgets, args: Namespace, folder: Path) -> None:
         self.gr, self.widgets, self.folder = gr, widgets, folder
-        self.device = lib.resolve_device(args.device)
+        self.device = resolve_device(args.device)
         self.segment = RecentSuperpixels(self.device, folder)
         self.find_objects = RecentObjects(self.segment)
         base, composite = str(args.base_model_weights), str(args.comp_model_weights)
-        lib.load_model(base)  # A wrong checkpoint is reported before the server starts.
-        loaded = lib.load_model(composite)
+        load_model(base)  # A wrong checkpoint is reported before the server starts.
+        loaded = load_model(composite)
         self.weights = {RGB: base, DEPTH: base, FLOW: str(DEFAULT_COMPOSITE_WEIGHTS)}
         self.weights[FLOW if loaded.model.inputs.is_flow else DEPTH] = composite
 
@@ -133,7 +135,7 @@ class Page:
             return screen if screen and self._is_open(visitor, values, screen.settings.image) else None
         if shown is None or not self._is_open(visitor, values, shown.image):
             return None
-        return Screen(View(0, 0, *lib.read_image_shape(Path(shown.image))), shown, shown.n_spixels)
+        return Screen(View(0, 0, *read_image_shape(Path(shown.image))), shown, shown.n_spixels)
 
     def _is_open(self, visitor: Visitor, values: Values, image: str) -> bool:
         """Return False for an image that another file has replaced."""

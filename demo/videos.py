@@ -7,7 +7,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import lib
+from lib.files.videos import open_video
 from lib.runtime.errors import InputError, missing_path, need, size_text
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def open_within_limits(path: Path, max_megapixels: float) -> Video:
             n_packets = sum(1 for _ in islice(container.demux(stream), 3 * MAX_FRAMES))
             shape = stream.codec_context.height, stream.codec_context.width
             check(n_packets // 2, shape)  # An interlaced frame may have two packets.
-    video = lib.open_video(path)
+    video = open_video(path)
     check(len(video), next(video.read_raw()).shape)
     if len(video) < 2:
         raise InputError(f"{path.name} has only one frame; open it as an image")

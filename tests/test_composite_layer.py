@@ -7,7 +7,12 @@ import pytest
 import torch
 from skimage.data import chelsea
 
-import lib
+from lib.training.build_models import (
+    build_adapted_model,
+    build_channel_composite,
+    build_flow_composite,
+    load_initial_composite,
+)
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, load_model
 
 CAT = torch.tensor(chelsea()).movedim(-1, 0)
@@ -40,13 +45,13 @@ INPUTS = {
 def build(name):
     torch.manual_seed(0)
     if name == "adapted":
-        return lib.build_adapted_model(load_model("fast"))
+        return build_adapted_model(load_model("fast"))
     if name == "adapted_flow":
-        return lib.build_flow_composite(build("adapted"))
+        return build_flow_composite(build("adapted"))
     if name == "depth":
-        return lib.build_channel_composite(load_model("fast"), 1)
+        return build_channel_composite(load_model("fast"), 1)
     if name == "raw_depth":
-        loaded = lib.build_channel_composite(load_model("small"), 1)
+        loaded = build_channel_composite(load_model("small"), 1)
         return loaded._replace(scales=loaded.scales._replace(extra_mean=[2.8], extra_std=[0.4]))
     return load_model(name)
 
@@ -110,7 +115,7 @@ def test_training_lowers_the_loss_and_keeps_the_base(name, tmp_path):
 @pytest.mark.slow
 def test_a_saved_flow_layer_can_start_a_training_run(tmp_path):
     SuperpixelLayer.from_checkpoint("fast_flow").save_checkpoint(tmp_path / "tuned.safetensors")
-    start = lib.load_initial_composite(tmp_path / "tuned.safetensors", "fast", takes_flow=True)
+    start = load_initial_composite(tmp_path / "tuned.safetensors", "fast", takes_flow=True)
     assert start.settings() == build("fast_flow").settings()
 
 

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
-import lib
+from lib.checkpoints.weights import load_model
 from lib.networks.inputs import InputScales
 from lib.outputs.export import _Features
-from lib.training import Recipe
 from lib.training.fusion_crops import FusionCrops
+from lib.training.recipe import Recipe
 from model import CompositeSSNModel, FusionSSNModel
 from scenes import make_scene
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer
@@ -43,7 +43,7 @@ def export(loaded):
 
 @pytest.mark.parametrize("use", [training, inference, layer, export])
 def test_an_override_of_the_frozen_step_reaches(use):
-    loaded = lib.load_model("fast_flow")
+    loaded = load_model("fast_flow")
     edited = EditedModel(**loaded.model.config()).eval()
     edited.load_state_dict(loaded.model.state_dict())
     before, after = (use(each) for each in (loaded, loaded._replace(model=edited)))
@@ -53,9 +53,9 @@ def test_an_override_of_the_frozen_step_reaches(use):
 def test_descriptors_are_never_silently_ignored():
     channels, image_rgb, descriptors = torch.rand(1, 14, 48, 64).split([5, 3, 6], dim=1)
     with pytest.raises(InputError, match="needs `image_rgb`"):
-        lib.load_model("fast_flow").model.encode(channels, None, descriptors)
+        load_model("fast_flow").model.encode(channels, None, descriptors)
     with pytest.warns(UserWarning, match="`descriptors` are ignored"):
-        lib.load_model("fast").model.encode(channels, image_rgb, descriptors)
+        load_model("fast").model.encode(channels, image_rgb, descriptors)
 
 
 def test_named_channels_leave_the_model_of_the_caller_unchanged():

@@ -1,8 +1,6 @@
 """Command lines of the scripts. Elsewhere, only `lib.inference` knows the names of options.
 
-`--help` and a wrong option are answered before PyTorch is loaded. Scripts and the modules of this package
-therefore write `lib.load_model`, which loads what it needs when it is used. `lib/__init__.pyi` lists these
-names, and export_model.py is a short example of a script.
+export_model.py is a short example of a script.
 """
 
 from lib.cli.entry_point import Parser, run
@@ -23,7 +21,6 @@ from lib.cli.options import (
     image_reader,
     load_base,
     load_composite,
-    open_dataset,
     option,
     uses_davis,
     warn_of_omitted_gap,

@@ -1,7 +1,5 @@
 """The commands that a training run suggests: a recipe before it starts, and the model to use at its end."""
 
-from __future__ import annotations
-
 import argparse
 import glob
 import logging
@@ -12,17 +10,18 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import lib
+import torch
+
 from lib.cli.entry_point import REPO_ROOT, runs_as_package
+from lib.cli.resolved_options import TrainingOptions
+from lib.datasets.base import FileDataset
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.notices import RESULT
-
-if TYPE_CHECKING:
-    import torch
-
-    from lib.cli.resolved_options import TrainingOptions
+from lib.training.data import TrainingData
+from lib.training.gain import DEFAULT_FLOW_MODEL, DEFAULT_MODEL, RGB_ALONE, START
+from lib.training.state import Training
 
 logger = logging.getLogger(__name__)
 
@@ -50,17 +49,15 @@ def warn_without_recipe(
     logger.warning(text, f"{args.train_iter:,}", duration, purpose, recipe, command)
 
 
-def log_advice(args: argparse.Namespace, training: lib.Training) -> None:
+def log_advice(args: argparse.Namespace, training: Training) -> None:
     """Log which model to use, and how, if the run has ended."""
     if training.has_ended():
         logger.log(RESULT, "%s", advise(args, training))
 
 
-def advise(args: argparse.Namespace, training: lib.Training) -> str:
+def advise(args: argparse.Namespace, training: Training) -> str:
     """Return the advice after a finished run. If it has a command, the command comes last."""
     # This import loads SciPy, unlike --help.
-    from lib.training.gain import DEFAULT_FLOW_MODEL, DEFAULT_MODEL, RGB_ALONE, START
-
     if training.is_outdated():
         return (
             "nothing was trained, because this run had already ended; to train on the new images, choose "
@@ -85,7 +82,7 @@ def advise(args: argparse.Namespace, training: lib.Training) -> str:
 
 
 def inference_command(
-    args: argparse.Namespace, training: lib.Training, weights: Path, *, with_extra: bool
+    args: argparse.Namespace, training: Training, weights: Path, *, with_extra: bool
 ) -> str:
     """Return a command that segments the user's images at the validated scale, and saves their labels."""
     words: list[Any] = _name_inputs(args, training.data)
@@ -116,13 +113,13 @@ def _format_command(script: str, options: Sequence[Any]) -> str:
     return shlex.join(str(word).removeprefix(here) for word in words)
 
 
-def _name_inputs(args: argparse.Namespace, data: lib.TrainingData) -> list[Path | str]:
+def _name_inputs(args: argparse.Namespace, data: TrainingData) -> list[Path | str]:
     """Return the folder of --data_root that holds the images, or patterns if it also holds masks.
 
     For a benchmark, the result is the folder of the first validation image or video. Of the user's own
     videos, only the first one is named too, because each has many frames.
     """
-    if not isinstance(data.scored_set, lib.FileDataset):
+    if not isinstance(data.scored_set, FileDataset):
         return [REPO_ROOT / "demo/clip"]
     if not args.data_root:
         return [data.scored_set.image_files[0].parent]

@@ -39,7 +39,7 @@ _REQUIREMENTS = {"skimage": "scikit-image", "sklearn": "scikit-learn", "PIL": "p
 _REQUIREMENTS |= {"cv2": "opencv-python-headless"} | {
     name: name
     for name in (
-        *("torch", "numpy", "scipy", "tifffile", "shapely", "filelock", "h5py", "lazy_loader", "tqdm"),
+        *("torch", "numpy", "scipy", "tifffile", "shapely", "filelock", "h5py", "tqdm"),
         *("dask", "distributed", "rasterio", "matplotlib", "av", "huggingface_hub"),
     )
 }

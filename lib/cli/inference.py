@@ -1,7 +1,8 @@
 """Options of the inference scripts, and the start of their runs.
 
 From here, images go to `segment_images` in lib/inference/image_files.py, and a video goes to `segment_video`
-in lib/inference/video_files.py.
+in lib/inference/video_files.py. The modules for videos, flow and extra channels are imported where they are
+used, so that a plain image does not wait for them.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from collections.abc import Sequence
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn, TypeVar
 
-import lib
+from PIL import ImageColor
+
+from lib.checkpoints.weights import LoadedModel, load_model
 from lib.cli.entry_point import Parser
 from lib.cli.options import (
     FROM_WEIGHTS,
@@ -34,20 +37,30 @@ from lib.cli.options import (
     warn_of_omitted_gap,
 )
 from lib.cli.types import AUTO_BOOL, BOOL, FLAG, PIXEL_SPACING, non_negative_float, positive_int
+from lib.files.reading import VIDEO_SUFFIXES
+from lib.inference.image_files import RunSummary, segment_images
+from lib.inference.jobs import FindExtras
+from lib.inference.options import ImageOptions, RunOptions, VideoOptions
+from lib.outputs.writing import OutputStyle
 from lib.runtime.defaults import ANNOTATION_SUFFIXES, NO_NETWORK, OVERLAYS, SHIPPED_WEIGHTS
+from lib.runtime.device import Stopwatch
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT, logged
 from lib.runtime.signals import preparing_run
+from lib.segmenter import Segmenter
+
+if TYPE_CHECKING:
+    from lib.datasets.channels import ChannelFiles
+    from lib.inference.video_files import VideoSummary
+    from lib.optflow.settings import FlowSettings
 
 logger = logging.getLogger(__name__)
 
-Options = TypeVar("Options", bound="lib.RunOptions")
+Options = TypeVar("Options", bound=RunOptions)
 
 
 def _rgb_color(text: str) -> tuple[int, ...]:
     """Read the name of a color, or #rrggbb."""
-    from PIL import ImageColor
-
     try:
         return ImageColor.getrgb(text)[:3]
     except ValueError:
@@ -329,7 +342,7 @@ def parse_inference_args(parser: Parser, argv: Sequence[str] | None) -> argparse
     args.flow_paths = [path for path in flow_paths if path != Path("auto")]
     args.channel_sources = [*(args.extra or ()), *map(str, args.flow_paths)]
     boundaries = args.boundary_color, args.boundary_width
-    args.style = lib.OutputStyle(args.overlay, *boundaries, args.simplify, args.annotation_format)
+    args.style = OutputStyle(args.overlay, *boundaries, args.simplify, args.annotation_format)
     args.model_name = ""
     return args
 
@@ -340,17 +353,17 @@ def asks_for_flow(args: argparse.Namespace) -> bool:
     return any(getattr(args, name) is not None for name in names)
 
 
-def segment_with_channels(args: argparse.Namespace) -> lib.RunSummary | lib.VideoSummary:
+def segment_with_channels(args: argparse.Namespace) -> RunSummary | VideoSummary:
     """Segment with `--comp_model_weights`. If that is a base model, it takes flow or the given channels."""
-    loaded = lib.load_model(args.comp_model_weights, n_learned_features=args.deepfdim)
+    loaded = load_model(args.comp_model_weights, n_learned_features=args.deepfdim)
     if loaded.model.inputs.n_channels:
         return segment_inputs(args, load_composite(args), args.comp_model_weights)
     return segment_inputs(args, loaded, args.comp_model_weights, with_flow=channel_options(args) is None)
 
 
 def segment_inputs(
-    args: argparse.Namespace, loaded: lib.LoadedModel, weights: Path | str, *, with_flow: bool = False
-) -> lib.RunSummary | lib.VideoSummary:
+    args: argparse.Namespace, loaded: LoadedModel, weights: Path | str, *, with_flow: bool = False
+) -> RunSummary | VideoSummary:
     """Segment the images or the video that the options name with the model loaded from `weights`.
 
     A base model uses optical flow without training if an option asks for it, or if `with_flow` is set.
@@ -370,7 +383,7 @@ def segment_inputs(
         raise InputError("--frame_gap needs optical flow; give --flow, without --extra or --extra_bands")
     if args.extra_weight is not None and channels is None and not takes_flow:
         raise InputError("--extra_weight needs optical flow, --extra or --extra_bands")
-    segmenter, reader = open_segmenter(args, loaded), image_reader(args)
+    segmenter = open_segmenter(args, loaded)
     args.model_name = Path(weights).name.encode(errors="replace").decode()  # HDF5 needs valid UTF-8.
     inputs = "RGB and optical flow" if takes_flow else "RGB and extra channels" if channels else "RGB"
     pretrained = {path: name for name, path in SHIPPED_WEIGHTS.items()}
@@ -378,34 +391,63 @@ def segment_inputs(
     if args.compile:
         segmenter.model.compile_network()
     if args.profile:
-        segmenter.stopwatch = lib.Stopwatch(segmenter.device)
+        segmenter.stopwatch = Stopwatch(segmenter.device)
     flow = _flow_settings(args, loaded) if takes_flow else None
     try:
         if args.video is None:
-            find_extras: lib.FindExtras | None = None
-            if flow is not None:
-                find_extras = partial(lib.flows_of_images, settings=flow, reader=reader)
-            elif channels is not None:
-                find_extras = partial(_find_channels, args, loaded)
-            return lib.segment_images(segmenter, _read_options(args, lib.ImageOptions), reader, find_extras)
-        flow = flow or lib.FlowSettings(preset=lib.choose_preset(loaded.model.pipeline))  # for tracking
-        options = _read_options(args, lib.VideoOptions)
-        with preparing_run():
-            video = lib.open_video(args.video, every=args.every, reader=reader)
-            extras = []
-            if channels is not None:
-                extras = lib.find_frame_channels(args.video, len(video), every=args.every, **channels)
-        return lib.segment_video(segmenter, options, video, flow, check_channels(args, loaded, extras))
+            return _segment_images(args, loaded, segmenter, flow)
+        return _segment_video(args, loaded, segmenter, flow)
     finally:
         if args.profile and segmenter.stopwatch.seconds:
             logger.log(RESULT, "%s", segmenter.stopwatch)
+
+
+def _segment_images(
+    args: argparse.Namespace, loaded: LoadedModel, segmenter: Segmenter, flow: FlowSettings | None
+) -> RunSummary:
+    reader = image_reader(args)
+    find_extras: FindExtras | None = None
+    if flow is not None:
+        from lib.optflow.sources import flows_of_images
+
+        find_extras = partial(flows_of_images, settings=flow, reader=reader)
+    elif channel_options(args) is not None:
+        find_extras = partial(_find_channels, args, loaded)
+    return segment_images(segmenter, _read_options(args, ImageOptions), reader, find_extras)
+
+
+def _find_channels(
+    args: argparse.Namespace, loaded: LoadedModel, images: Sequence[Path]
+) -> Sequence[ChannelFiles]:
+    from lib.datasets.channels import find_channels
+
+    return check_channels(args, loaded, find_channels(images, **(channel_options(args) or {})))
+
+
+def _segment_video(
+    args: argparse.Namespace, loaded: LoadedModel, segmenter: Segmenter, flow: FlowSettings | None
+) -> VideoSummary:
+    from lib.datasets.channels import find_frame_channels
+    from lib.files.videos import open_video
+    from lib.inference.video_files import segment_video
+    from lib.optflow.estimation import choose_preset
+    from lib.optflow.settings import FlowSettings
+
+    flow = flow or FlowSettings(preset=choose_preset(loaded.model.pipeline))  # for tracking
+    options, channels = _read_options(args, VideoOptions), channel_options(args)
+    with preparing_run():
+        video = open_video(args.video, every=args.every, reader=image_reader(args))
+        extras = []
+        if channels is not None:
+            extras = find_frame_channels(args.video, len(video), every=args.every, **channels)
+    return segment_video(segmenter, options, video, flow, check_channels(args, loaded, extras))
 
 
 def _identify_input(parser: Parser, args: argparse.Namespace, *, has_image: bool) -> None:
     """Set `video` if the input is one, and report an image that another option took for its value."""
     if args.video is not None:
         return
-    if not has_image and args.flow and args.flow[-1].suffix.lower() in lib.VIDEO_SUFFIXES:  # --flow clip.mp4
+    if not has_image and args.flow and args.flow[-1].suffix.lower() in VIDEO_SUFFIXES:  # --flow clip.mp4
         args.video = args.flow.pop()
         return
     for name in ("within", "focus", "flow"):  # These options take all values that follow them.
@@ -430,7 +472,7 @@ def _is_video(path: Path, args: argparse.Namespace) -> bool:
         return needs_video
     if path.suffix.lower() == ".gif":
         return needs_video or args.flow is not None
-    return path.suffix.lower() in lib.VIDEO_SUFFIXES
+    return path.suffix.lower() in VIDEO_SUFFIXES
 
 
 def _check_combinations(parser: Parser, args: argparse.Namespace, defaults: argparse.Namespace) -> None:
@@ -485,7 +527,9 @@ def _read_options(args: argparse.Namespace, options: type[Options]) -> Options:
     return options(**{field.name: getattr(args, field.name) for field in fields(options)})
 
 
-def _flow_settings(args: argparse.Namespace, loaded: lib.LoadedModel) -> lib.FlowSettings:
+def _flow_settings(args: argparse.Namespace, loaded: LoadedModel) -> FlowSettings:
+    from lib.optflow.settings import choose_flow_settings
+
     if args.flow is not None and args.optflow_data is not None:
         raise InputError("--flow and --optflow_data both name the source of the flow; give only one")
     if args.video is None and args.flow is None and args.optflow_data is None and not args.flow_paths:
@@ -494,12 +538,6 @@ def _flow_settings(args: argparse.Namespace, loaded: lib.LoadedModel) -> lib.Flo
             "--flow alone to estimate it from the adjacent images in the folder"
         )
     gap = args.frame_gap or 1
-    settings = lib.choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method, gap)
+    settings = choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method, gap)
     suggests_gap = gap == 1 and not args.flow_paths and not loaded.scales.frame_gap
     return settings._replace(frame_idx=args.optflow_data_fr_idx, suggests_gap=suggests_gap)
-
-
-def _find_channels(
-    args: argparse.Namespace, loaded: lib.LoadedModel, images: Sequence[Path]
-) -> Sequence[lib.ChannelFiles]:
-    return check_channels(args, loaded, lib.find_channels(images, **(channel_options(args) or {})))

@@ -1,4 +1,4 @@
-"""What may change when a run is resumed. The options are resolved first, so this imports nothing large."""
+"""What may change when a run is resumed."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import fields

@@ -4,10 +4,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-import lib
 from benchmarks import benchmark_extra_channels as benchmark, benchmark_predecessor, train_control
 from helpers import make_quadrants, translated_frames, write_frames
-from lib.checkpoints.weights import shipped_weights
+from lib.checkpoints.weights import load_model, read_checkpoint, shipped_weights
+from lib.optflow.settings import choose_flow_settings
+from lib.optflow.sources import flows_of_images
 from lib.pipeline.preprocessing.flow import check_flow
 from lib.segmenter import Segmenter
 
@@ -68,8 +69,8 @@ def test_the_objects_of_davis_2017_stay_apart(davis_root):
 @pytest.mark.parametrize("model", ["fast_flow", "small_composite"])
 def test_the_flow_is_that_of_inference(tmp_path, model):
     files, weights = write_frames(tmp_path / "clip", translated_frames(3, 1, 2)), shipped_weights(model)
-    settings = lib.choose_flow_settings(lib.load_model(weights).model)
-    for idx, inferred in enumerate(lib.flows_of_images(files, settings)):
+    settings = choose_flow_settings(load_model(weights).model)
+    for idx, inferred in enumerate(flows_of_images(files, settings)):
         sample = benchmark.read_frame("clip", files, idx, None, weights)
         shape = sample.image_rgb.shape[:2]
         np.testing.assert_array_equal(check_flow(sample.flow, shape), inferred.read(shape).channels)
@@ -82,11 +83,11 @@ def test_the_control_trains_on_pasted_objects_without_flow(davis_root, bsds_root
         f"--bsds_root={bsds_root}",
     ]
     run = train_control.main([*data, f"--out_dir={tmp_path}/log", "--train_iter=1"])
-    assert lib.load_model(tmp_path / "log/best_model.pth").model.n_extra_channels == 0
+    assert load_model(tmp_path / "log/best_model.pth").model.n_extra_channels == 0
     crops = run.tasks[0].crops(run.data.train_set)
     assert max(crops[idx]["gt_labels"].max() for idx in range(48)) > 2  # The videos have at most two objects.
     train_control.main([*data, f"--out_dir={tmp_path}/log", "--train_iter=2", "--resume=auto"])
-    assert lib.read_checkpoint(tmp_path / "log/last_model.pth")["step"] == 2
+    assert read_checkpoint(tmp_path / "log/last_model.pth")["step"] == 2
 
 
 def test_fast_flow_gets_as_many_superpixels_as_the_predecessor_has_produced(davis_root):

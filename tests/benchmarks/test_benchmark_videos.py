@@ -7,7 +7,6 @@ import pytest
 from PIL import Image
 from scipy.io import savemat
 
-import lib
 from benchmarks import (
     benchmark_extra_channels,
     benchmark_own_videos,
@@ -18,6 +17,8 @@ from benchmarks import (
 )
 from demo import make_videos
 from helpers import make_texture, write_frames
+from lib.checkpoints.weights import load_model
+from lib.datasets.folder import FolderDataset
 from lib.runtime.defaults import VOID
 from scenes import make_clip, make_two_disks
 
@@ -74,7 +75,7 @@ def test_each_mask_lands_on_its_frame(write, tmp_path):
     video, annotated, (background, foreground) = write(tmp_path / "source")
     dataset = write.__name__.removeprefix("write_")
     convert_videos.main([dataset, str(tmp_path / "source"), str(tmp_path / "out")])
-    converted = lib.FolderDataset(tmp_path / "out", flow_paths=(), ignore_label=255)
+    converted = FolderDataset(tmp_path / "out", flow_paths=(), ignore_label=255)
     assert [(file.parent.name, int(file.stem)) for file in converted.image_files] == [
         (video, idx) for idx in annotated
     ]
@@ -134,7 +135,7 @@ def test_only_the_control_is_trained_without_flow(method, n_extra_channels, tmp_
     benchmark_own_videos.lay_out("sbi2015", tmp_path / "source", tmp_path / "videos")
     options = ["--train_iter=1", "--batchsize=1"]
     weights = benchmark_own_videos.train(method, tmp_path / "videos", tmp_path / "run", options)
-    assert lib.load_model(weights).model.n_extra_channels == n_extra_channels
+    assert load_model(weights).model.n_extra_channels == n_extra_channels
 
 
 def test_published_supervoxels_are_compared_at_our_number_of_labels(tmp_path):

@@ -13,8 +13,8 @@ from lib.checkpoints.weights import (
     save_checkpoint,
     shipped_weights,
 )
-from lib.inference import Segmenter
 from lib.runtime.errors import InputError
+from lib.segmenter import Segmenter
 from model import CompositeSSNModel, SSNModel
 
 

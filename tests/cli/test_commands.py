@@ -16,7 +16,7 @@ from lib.cli.options import add_fields, read_fields
 from lib.cli.types import FLAG, count_range, existing_dir, number, port_int
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.notices import RESULT
-from lib.training import CountRange, Recipe
+from lib.training.recipe import CountRange, Recipe
 from ssn_superpixels import __version__
 
 

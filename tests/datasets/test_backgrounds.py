@@ -9,14 +9,14 @@ import torch
 from PIL import ExifTags, Image
 
 import eval_base_model
-import lib
 import train_base_model
+from lib.checkpoints.weights import load_model
 from lib.datasets.backgrounds import ZeroBackground, find_backgrounds
 from lib.datasets.folder import FolderDataset
 from lib.runtime.defaults import VOID
-from lib.training import Recipe
 from lib.training.crops import CachedImages
 from lib.training.fusion_crops import FusionCrops
+from lib.training.recipe import Recipe
 from scenes import make_scene, make_scenes
 
 SCENE = make_scene("flow", (48, 64))
@@ -39,7 +39,7 @@ def write_videos(**masks_by_video):
 
 
 def build_crops(dataset, still_images=(), **recipe):
-    model, scales, *_ = lib.load_model("fast_flow")
+    model, scales, *_ = load_model("fast_flow")
     recipe = Recipe(batch_size=1, **recipe)
     return FusionCrops(dataset, recipe, model=model, scales=scales, still_images=still_images)
 

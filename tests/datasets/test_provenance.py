@@ -9,9 +9,13 @@ import pytest
 from PIL import Image
 
 import eval_base_model
-import lib
 import train_base_model
+from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.datasets import provenance
+from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import DAVISDataset
+from lib.datasets.folder import FolderDataset
+from lib.datasets.provenance import inherit_training_data, warn_of_training_images
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.training.data import prepare_data
 from lib.video.annotation.mask_files import write_mask
@@ -24,7 +28,7 @@ def count_seen(caplog):
 
     def count(weights, dataset):
         caplog.clear()
-        lib.warn_of_training_images({"model": weights}, dataset, "data")
+        warn_of_training_images({"model": weights}, dataset, "data")
         return sum(map(int, re.findall(r"(\d+) of \d+ images belong", caplog.text)))
 
     return count
@@ -40,7 +44,7 @@ def own_images(bsds_root, tmp_path):
 
 
 def add_entries(weights, entries):
-    lib.save_checkpoint({**lib.read_checkpoint(weights), **entries}, weights)
+    save_checkpoint({**read_checkpoint(weights), **entries}, weights)
 
 
 def test_every_pretrained_model_has_its_training_data_listed():
@@ -61,33 +65,33 @@ def test_pretrained_flow_model_on_davis(davis_root, count_seen):
         folder = davis_root / "DAVIS" / kind / "480p"
         (folder / "car").rename(folder / "bus")
     (davis_root / "both.txt").write_text("bus\ndogs\n")
-    dataset = lib.DAVISDataset(davis_root, str(davis_root / "both.txt"))
+    dataset = DAVISDataset(davis_root, str(davis_root / "both.txt"))
     assert count_seen(SHIPPED_WEIGHTS["fast_flow"], dataset) == 2
     assert count_seen(SHIPPED_WEIGHTS["fast"], dataset) == 0
 
 
 @pytest.mark.slow
 def test_copies_and_derived_models_inherit_the_training_data(bsds_root, base_weights, tmp_path, count_seen):
-    dataset, copied = lib.BSDSDataset(bsds_root, "val"), shutil.copy(SHIPPED_WEIGHTS["small"], tmp_path)
+    dataset, copied = BSDSDataset(bsds_root, "val"), shutil.copy(SHIPPED_WEIGHTS["small"], tmp_path)
     assert count_seen(copied, dataset) == 3
     assert count_seen(base_weights, dataset) == 0
-    add_entries(base_weights, {"training_data": lib.inherit_training_data([None, "none", copied])})
+    add_entries(base_weights, {"training_data": inherit_training_data([None, "none", copied])})
     assert count_seen(base_weights, dataset) == 3
 
 
 @pytest.mark.slow
 def test_own_images_are_recognized_after_renaming(own_images, base_weights, count_seen):
     add_entries(
-        base_weights, provenance.describe_training_data(lib.FolderDataset(own_images).subset([0, 1, 3]), [])
+        base_weights, provenance.describe_training_data(FolderDataset(own_images).subset([0, 1, 3]), [])
     )
     for file in list(own_images.iterdir()):
         file.rename(file.with_name(f"renamed_{file.name}"))
-    dataset = lib.FolderDataset(own_images)
+    dataset = FolderDataset(own_images)
     assert (count_seen(base_weights, dataset), count_seen(base_weights, dataset.subset([2]))) == (3, 0)
 
 
 def test_other_frames_of_a_training_video_count(davis_root, base_weights, count_seen):
-    dataset = lib.DAVISDataset(davis_root, str(davis_root / "both.txt"))
+    dataset = DAVISDataset(davis_root, str(davis_root / "both.txt"))
     add_entries(base_weights, provenance.describe_training_data(dataset.subset([0]), []))
     assert count_seen(base_weights, dataset.subset([1])) == 1
 
@@ -98,7 +102,7 @@ def test_a_run_inherits_the_training_data_of_its_sources(
     option, n_seen, bsds_root, own_images, base_weights, tmp_path, count_seen
 ):
     """Fine-tuning gains nothing in one step, so its best model has not seen the images of the run."""
-    inherited, own = lib.BSDSDataset(bsds_root, "test"), lib.FolderDataset(own_images)
+    inherited, own = BSDSDataset(bsds_root, "test"), FolderDataset(own_images)
     add_entries(base_weights, provenance.describe_training_data(inherited.subset([0]), []))
     held_out = write_scenes(tmp_path / "held_out", make_scenes("rgb", 1))
     data = f"--data_root {own_images} --val_data_root {held_out} --out_dir {tmp_path / 'log'}"
@@ -116,7 +120,7 @@ def test_scores_on_unedited_propagated_masks_cause_a_warning(tmp_path, caplog):
             Image.fromarray(frame).save(tmp_path / split / f"{name}.jpg")
             write_mask(Image.fromarray(mask), tmp_path / split / f"{name}.png")
     Image.fromarray(np.roll(mask, 1)).save(tmp_path / "val/dog.png")
-    prepare_data(lib.FolderDataset(tmp_path / "train"), {"val": lib.FolderDataset(tmp_path / "val")})
+    prepare_data(FolderDataset(tmp_path / "train"), {"val": FolderDataset(tmp_path / "val")})
     assert re.findall(r"(\w+): the ground truth has (\d+) unedited propagated", caplog.text) == [("val", "1")]
     caplog.clear()
     eval_base_model.main(

@@ -13,11 +13,12 @@ from PIL import Image
 import choose_settings
 import eval_base_model
 import eval_optflow_composite_model
-import lib
 import train_base_model
 from helpers import fails_with, make_quadrants
 from lib.cli.datasets import open_training_sets, open_without_test_split
 from lib.datasets import splits
+from lib.datasets.base import fingerprint
+from lib.datasets.bsds import BSDSDataset
 from lib.datasets.provenance import describe_training_data
 
 SIZES = {"train": 4, "val": 2, "test": 3}
@@ -167,7 +168,9 @@ def test_evaluation_of_an_earlier_version_resumes_with_all_images(monkeypatch, c
 @pytest.mark.slow
 def test_settings_are_tuned_on_val(base_weights, monkeypatch):
     write_dataset()
-    monkeypatch.setattr(lib, "choose_settings", lambda segmenter, dataset, *_, **__: markers(dataset))
+    monkeypatch.setattr(
+        choose_settings, "choose_settings", lambda segmenter, dataset, *_, **__: markers(dataset)
+    )
     assert choose_settings.main([f"--weights={base_weights}", "--data_root=data"]) == [5, 6]
 
 
@@ -175,10 +178,10 @@ def test_settings_are_tuned_on_val(base_weights, monkeypatch):
 def test_mirrors_of_bsds(bsds_root, truth, capsys):
     mirror = Path(shutil.copytree(bsds_root / "BSDS500/data", "mirror"))
     (mirror / "groundTruth").rename(mirror / truth)
-    expected = lib.fingerprint(lib.BSDSDataset(bsds_root, "test"))
+    expected = fingerprint(BSDSDataset(bsds_root, "test"))
     for root in (mirror, bsds_root / "BSDS500", bsds_root.parent):
-        dataset = lib.BSDSDataset(root, "test")
-        assert (lib.fingerprint(dataset), len(dataset[0].annotations)) == (expected, 2)
+        dataset = BSDSDataset(root, "test")
+        assert (fingerprint(dataset), len(dataset[0].annotations)) == (expected, 2)
     assert "give the folder as --bsds_root" in fails_with(
         eval_base_model.main, ["--data_root=mirror"], capsys
     )

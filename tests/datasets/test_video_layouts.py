@@ -14,9 +14,11 @@ from hypothesis import assume, given, settings, strategies as st
 from PIL import Image
 
 import estimate_optflow
-import lib
 from helpers import make_texture
+from lib.datasets.folder import FolderDataset
+from lib.datasets.videos import add_flow
 from lib.files.pairing.sequences import find_videos, list_in_order
+from lib.optflow.settings import FlowSettings
 from lib.runtime.errors import InputError
 
 SHAPE, N_FRAMES = (32, 48), 7
@@ -71,8 +73,8 @@ def speed(video, time, direction):
 
 
 def open_videos(root="data", flow=(), **options):
-    dataset = lib.FolderDataset(Path(root), flow_paths=list(map(str, flow)), **options)
-    lib.add_flow(dataset, lib.FlowSettings("medium", list(map(Path, flow))))
+    dataset = FolderDataset(Path(root), flow_paths=list(map(str, flow)), **options)
+    add_flow(dataset, FlowSettings("medium", list(map(Path, flow))))
     return dataset
 
 
@@ -192,7 +194,7 @@ def test_only_the_frames_in_a_folder_are_the_video(frame, other, kind):
 
 def test_shifted_numbers_of_still_images_are_a_warning(caplog):
     write_numbered(range(1, 4), range(3))
-    assert len(lib.FolderDataset(Path("data"))) == 2
+    assert len(FolderDataset(Path("data"))) == 2
     assert "seem to be shifted; equal numbers are paired" in caplog.text
 
 

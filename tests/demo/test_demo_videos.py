@@ -13,7 +13,6 @@ import pytest
 from PIL import Image
 
 import demo_app
-import lib
 import propagate_masks
 from demo import videos
 from demo.annotated_video import AnnotatedVideo, CancelledError
@@ -25,6 +24,8 @@ from demo.segmenting import RecentSuperpixels, segment
 from demo.settings import Settings
 from demo.visitor import Visitor, Visitors
 from helpers import write_video
+from lib.datasets.folder import FolderDataset
+from lib.files.videos import open_video
 from lib.interactive.objects import EditedLabels
 from lib.runtime.errors import InputError
 from lib.video.annotation import source
@@ -150,7 +151,7 @@ def test_training_warns_of_keyframes_that_lack_objects(folder, propagated, tmp_p
     video, marks, _ = propagated
     shutil.copytree(video.find_result(marks).folder / folder, tmp_path / "masks")
     Image.fromarray(FRAMES[0]).save(tmp_path / "00000.jpg")
-    lib.FolderDataset(tmp_path)
+    FolderDataset(tmp_path)
     assert ("partial keyframes" in caplog.text) == (folder == "keyframes")
 
 
@@ -266,11 +267,11 @@ def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
 )
 def test_limits_are_checked_first(n_frames, max_megapixels, message, is_decoded, tmp_path, monkeypatch):
     monkeypatch.setattr(videos, "MAX_FRAMES", 4)
-    monkeypatch.setattr(lib, "open_video", Mock(wraps=lib.open_video))
+    monkeypatch.setattr(videos, "open_video", Mock(wraps=open_video))
     write_video(av, tmp_path / "clip.mp4", n_frames * [100])
     with pytest.raises(InputError, match=message):
         videos.open_within_limits(tmp_path / "clip.mp4", max_megapixels)
-    assert lib.open_video.called == is_decoded
+    assert videos.open_video.called == is_decoded
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,12 @@ import pytest
 from PIL import Image
 
 import eval_base_model
-import lib
 from helpers import fails_with
+from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import DAVISDataset
+from lib.evaluation.label_folders import LabelFolder
 from lib.metrics import score_label_maps
+from lib.segmenter import Segmenter
 
 WRITERS = {
     "png": lambda path, labels: Image.fromarray(np.uint16(300 * labels)).save(path),
@@ -46,8 +49,8 @@ def test_paired_difference_at_the_count_of_each_image(argv, suffix, bsds_root, b
     write_stripes("theirs", {**counts, "unrelated": 3}, suffix)
     (rows,) = eval_base_model.main([*argv, "--compare", "theirs"]).values()
 
-    segmenter, differences = lib.Segmenter.from_checkpoint(base_weights), []
-    for image in lib.BSDSDataset(bsds_root, "train").subset([0, 2, 3]):
+    segmenter, differences = Segmenter.from_checkpoint(base_weights), []
+    for image in BSDSDataset(bsds_root, "train").subset([0, 2, 3]):
         label_maps = [segmenter(image.image_rgb, counts[image.name]).labels, stripes(counts[image.name])]
         scores = score_label_maps(label_maps, image.image_rgb, image.annotations, ["asa"])
         ours, theirs = (np.mean([pair["asa"] for pair in each.pairs]) for each in scores)
@@ -78,12 +81,12 @@ def test_results_are_written_and_resumed(argv, capsys):
 
 
 def test_frames_take_only_the_labels_of_their_video(davis_root, tmp_path):
-    dataset = lib.DAVISDataset(davis_root, str(davis_root / "both.txt"))
+    dataset = DAVISDataset(davis_root, str(davis_root / "both.txt"))
     write_stripes(tmp_path / "theirs", {"dogs/00001": 5, "horse/00000": 7})
-    folder = lib.LabelFolder("theirs", tmp_path / "theirs", dataset)
+    folder = LabelFolder("theirs", tmp_path / "theirs", dataset)
     assert [image.name for image in folder.dataset] == ["dogs/00001"]
     with pytest.raises(ValueError, match="matches both car/00001 and dogs/00001"):
-        lib.LabelFolder("theirs", tmp_path / "theirs/dogs", dataset)
+        LabelFolder("theirs", tmp_path / "theirs/dogs", dataset)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +150,7 @@ NOISE = np.random.default_rng(0).integers(0, 200, GRID.shape)
 )
 def test_files_that_are_not_superpixels_get_a_warning(tmp_path, bsds_root, caplog, labels, problem):
     np.savetxt(tmp_path / "100_img.csv", labels, fmt="%d", delimiter=",")  # as SpixelFCN names it
-    folder = lib.LabelFolder("theirs", tmp_path, lib.BSDSDataset(bsds_root, "train"))
+    folder = LabelFolder("theirs", tmp_path, BSDSDataset(bsds_root, "train"))
     (image,) = folder.dataset
     assert folder.read(image).max() + 1 == len(np.unique(labels))
     assert re.search(f"100_img.csv.*theirs.*{problem}", caplog.text) if problem else not caplog.text

@@ -17,10 +17,11 @@ from PIL import ExifTags, Image
 import inference_base_model
 from helpers import full_disk, make_quadrants
 from lib import cli
-from lib.inference import Segmenter, image_files
+from lib.inference import image_files
 from lib.inference.options import ImageOptions
 from lib.runtime import threads
 from lib.runtime.errors import InputError, RunError
+from lib.segmenter import Segmenter
 
 
 @pytest.fixture

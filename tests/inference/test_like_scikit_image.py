@@ -14,10 +14,11 @@ from skimage.util import img_as_float
 import lib.inference.like_scikit_image as like_scikit_image
 import lib.segmenter
 from helpers import agreement, make_quadrants
-from lib.inference import Segmenter, superpixels
+from lib.inference.like_scikit_image import superpixels
 from lib.metrics.definitions import compactness as measure_compactness
 from lib.metrics.label_map import LabelMap
 from lib.runtime.errors import InputError
+from lib.segmenter import Segmenter
 
 IMAGE = astronaut()[60:130:2, 150:270:2]  # 35x60, the face
 GREY = IMAGE[..., 1]

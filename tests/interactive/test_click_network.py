@@ -11,7 +11,7 @@ import pytest
 import torch
 from skimage.data import astronaut, rocket
 
-import lib
+from lib.checkpoints.weights import read_checkpoint
 from lib.interactive import regions as describing, selector as selecting
 from lib.interactive.cues import Click
 from lib.interactive.rules import change_regions
@@ -89,7 +89,7 @@ def test_threads_click_on_one_image(regions):
 
 
 def test_other_weights_apply_to_their_selector_alone(regions, tmp_path):
-    checkpoint, path = lib.read_checkpoint(CLICK_WEIGHTS), tmp_path / "everything.pth"
+    checkpoint, path = read_checkpoint(CLICK_WEIGHTS), tmp_path / "everything.pth"
     checkpoint["weights"]["output.weight"].zero_()
     checkpoint["weights"]["output.bias"].fill_(1)
     torch.save(checkpoint, path)

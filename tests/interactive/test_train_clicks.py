@@ -9,17 +9,18 @@ import pytest
 import torch
 from PIL import Image
 
-import lib
 import train_clicks
 from gradients import check_streams
 from helpers import fails_with, write_davis_splits
+from lib.checkpoints.weights import read_checkpoint
 from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import load_click_network
 from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.clicks import examples as click_examples
 from lib.training.clicks.episodes import Episode
-from lib.training.clicks.run import finetune_on_backgrounds, validate
+from lib.training.clicks.examples import build_click_examples
+from lib.training.clicks.run import finetune_on_backgrounds, train_click_network, validate
 from lib.training.run_folder import read_log
 from lib.training.scenes import propagation_clips
 from lib.training.scenes.click_scenes import SceneGenerator
@@ -61,7 +62,7 @@ def test_the_trained_network_answers_a_click(argv, capsys):
     assert (len(objects), len(log)) == (2, 1)
     assert objects[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "regret"}
     assert log[0].keys() == {*objects[0], "drift"}
-    assert lib.read_checkpoint(weights.with_name("objects_model.pth"))["score"] == max(
+    assert read_checkpoint(weights.with_name("objects_model.pth"))["score"] == max(
         line["score"] for line in objects
     )
     regions = Segmenter.from_checkpoint()(make_scene().image_rgb, 20)
@@ -73,7 +74,7 @@ def test_the_trained_network_answers_a_click(argv, capsys):
 
 @pytest.mark.parametrize("name", ["missing.pth", "fast_model.pth"])
 def test_wrong_initial_weights_are_reported_before_the_scenes_are_made(argv, name, capsys, monkeypatch):
-    monkeypatch.setattr(lib, "build_click_examples", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(train_clicks, "build_click_examples", Mock(side_effect=AssertionError))
     options = [*argv, f"--init_weights={CLICK_WEIGHTS.with_name(name)}"]
     assert name in fails_with(train_clicks.main, options, capsys)
 
@@ -126,7 +127,7 @@ def studio(splits, monkeypatch):
     generator = SceneGenerator(splits[0], np.random.default_rng(0))
     scenes = iter(lambda: (generator._draw_studio(), None), None)
     monkeypatch.setattr(click_examples, "_generate_scenes", lambda *_: scenes)
-    return lib.build_click_examples(splits[0], 2, "training")[0]
+    return build_click_examples(splits[0], 2, "training")[0]
 
 
 def test_a_backdrop_is_a_target_as_a_whole_and_never_with_an_object(studio):
@@ -158,7 +159,7 @@ def test_fine_tuning_keeps_its_last_weights(studio, tmp_path, monkeypatch):
     monkeypatch.setattr("lib.training.clicks.run.validate", Mock(side_effect=[0.9, 0.8]))
     out = tmp_path / "clicks.pth"
     finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), [studio], [studio], out, n_steps=2, seed=0)
-    assert lib.read_checkpoint(out)["step"] == 2
+    assert read_checkpoint(out)["step"] == 2
 
 
 def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):
@@ -173,7 +174,7 @@ def test_a_simulated_negative_click_cannot_remove_a_distant_part(studio):
 @pytest.mark.slow
 @pytest.mark.release
 def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
-    examples, rng = lib.build_click_examples(splits[0], 3, "training"), np.random.default_rng(0)
+    examples, rng = build_click_examples(splits[0], 3, "training"), np.random.default_rng(0)
     episodes = [Episode(each, ClickCues(each.regions), rng) for each in 10 * examples]
     assert {each.mask.any() for each in episodes} == {False, True}
     for episode in (each for each in episodes if each.iou < 1):
@@ -183,7 +184,7 @@ def test_simulated_clicks_hit_errors_and_teach_the_network(splits, tmp_path):
 
     def score(n_steps, seed):
         path = tmp_path / f"{n_steps}_{seed}.pth"
-        lib.train_click_network(examples, examples[-1:], path, n_steps=n_steps, seed=seed)
+        train_click_network(examples, examples[-1:], path, n_steps=n_steps, seed=seed)
         return validate(load_click_network(path), 3 * examples)
 
     # Some seeds start to learn only after 24 steps.
@@ -195,7 +196,7 @@ def test_a_signal_stops_the_generation_of_scenes(splits):
     with stop_flag.set_by_signals():
         signal.raise_signal(signal.SIGTERM)
         with pytest.raises(Stop):
-            lib.build_click_examples(splits[0], 20, "training")
+            build_click_examples(splits[0], 20, "training")
 
 
 def test_all_masks_of_a_wrong_size_are_named_before_the_first_scene(argv, tmp_path, monkeypatch):
@@ -204,7 +205,7 @@ def test_all_masks_of_a_wrong_size_are_named_before_the_first_scene(argv, tmp_pa
     ]
     for file in wrong:
         Image.fromarray(np.asarray(Image.open(file))[:, :-20]).save(file)
-    monkeypatch.setattr(lib, "build_click_examples", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(train_clicks, "build_click_examples", Mock(side_effect=AssertionError))
     with pytest.raises(InputError) as error:
         train_clicks.main(argv)
     assert str(error.value).endswith(", ".join(map(str, wrong)))

@@ -14,7 +14,6 @@ from torch import nn
 
 import eval_optflow_composite_model
 import export_model
-import lib
 import segment
 import train_base_model
 import train_optflow_composite_model
@@ -26,11 +25,14 @@ from lib.networks.registry import register_architecture
 from lib.pipeline.encoding import strips
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
-from lib.training import Recipe, tasks
+from lib.training import tasks
+from lib.training.build_models import build_adapted_model, build_channel_composite
 from lib.training.optimizers import build_optimizers
+from lib.training.recipe import Recipe
 from model import SSNModel
 from programs import run_python
 from scenes import make_scenes, write_scenes
+from training_run import run_training
 
 METHOD_PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")
 SHORT = "--crop_size 48 --nspix 6 --val_nspix 8 --batchsize 1 --nworkers 0 --device cpu --precision fp32"
@@ -116,10 +118,10 @@ def test_output_layers_are_trained_by_adamw_whatever_their_name():
 
 def adapt_normalized(out_dir, n_steps, **options):
     """Adapt with `NormalizedFusion`, and return the names of the weights that Muon trains."""
-    model, scales, *_ = lib.build_adapted_model(load_model("fast"), fusion_architecture="normalized")
+    model, scales, *_ = build_adapted_model(load_model("fast"), fusion_architecture="normalized")
     recipe = Recipe(n_steps=n_steps, batch_size=1, crop_size=96, precision="fp32")
     options |= {"train_set": make_scenes("rgb", 1), "validation_sets": {}, "score": "", "n_workers": 0}
-    run = lib.run_training(model, scales, recipe, device=torch.device("cpu"), out_dir=out_dir, **options)
+    run = run_training(model, scales, recipe, device=torch.device("cpu"), out_dir=out_dir, **options)
     hidden = set(run.optimizers[0].param_groups[0]["params"])
     return {name for name, weight in model.fusion.named_parameters() if weight in hidden}
 
@@ -141,11 +143,11 @@ def test_a_run_that_trained_the_output_layer_with_muon_resumes(tmp_path, monkeyp
 
 
 def test_a_composite_starts_from_a_fusion_network_that_normalizes_its_input():
-    adapted = lib.build_adapted_model(load_model("fast"), fusion_architecture="normalized")
+    adapted = build_adapted_model(load_model("fast"), fusion_architecture="normalized")
     inputs = torch.randn(2, 18, 8, 6), torch.rand(2, 1, 8, 6)
     adapted.model.fusion(torch.empty(2, 0, 8, 6), *inputs)  # This changes the statistics of the batch norm.
     expected = adapted.model.fusion.eval()(torch.empty(2, 0, 8, 6), *inputs)
-    network = lib.build_channel_composite(adapted, 1).model.fusion.eval()
+    network = build_channel_composite(adapted, 1).model.fusion.eval()
     output = network(torch.randn(2, 5, 8, 6), *inputs)
     torch.testing.assert_close(output, expected)
     output.sum().backward()
@@ -234,6 +236,6 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
 @pytest.mark.integration
 @pytest.mark.release
 def test_a_fusion_network_exports(plain_fusion, tmp_path):
-    loaded = lib.build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
+    loaded = build_channel_composite(load_model("fast"), 1, fusion_architecture="plain")
     torch.save({"weights": loaded.model.state_dict(), **loaded.settings()}, tmp_path / "own.pth")
     assert export_model.main([f"--weights={tmp_path}/own.pth", f"--out={tmp_path}/own.pt2"])[2] < 1e-2

@@ -12,8 +12,7 @@ import estimate_optflow
 from helpers import translated_frames, write_flo, write_frames
 from lib.datasets.davis import DAVISDataset, read_split
 from lib.files.videos import open_video
-from lib.optflow import FlowArchive
-from lib.optflow.archive import write_flow_archive
+from lib.optflow.archive import FlowArchive, write_flow_archive
 from lib.optflow.consistency import invert_flow
 from lib.optflow.files import read_flow_file
 from lib.optflow.settings import FlowSettings

@@ -10,9 +10,8 @@ from skimage.data import gravel
 import estimate_optflow
 from helpers import INSIDE, fails_with, full_disk, translated_frames, write_frames, write_geotiff
 from lib.files.videos import open_video
-from lib.optflow import FlowArchive, estimate_flow
-from lib.optflow.archive import find_archives
-from lib.optflow.estimation import ADAPTIVE, estimate_video_flow
+from lib.optflow.archive import FlowArchive, find_archives
+from lib.optflow.estimation import ADAPTIVE, estimate_flow, estimate_video_flow
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import flows_of_images
 from lib.runtime.errors import InputError, RunError

@@ -10,14 +10,16 @@ from scipy.ndimage import shift
 from skimage import data
 
 import estimate_optflow
-import lib
 from demo import segmenting
 from demo.settings import Settings
 from helpers import write_frames
+from lib.checkpoints.weights import load_model
 from lib.files.videos import open_video
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.optflow.repeats import is_repeat
-from lib.optflow.sources import open_video_flow
+from lib.optflow.settings import FlowSettings, choose_flow_settings
+from lib.optflow.sources import flows_of_images, open_video_flow
+from lib.segmenter import Segmenter
 from lib.video.frames import FrameFiles, open_frames
 from scenes import make_clip
 
@@ -104,16 +106,14 @@ def test_all_copies_have_motion_and_folders_agree_with_videos(tmp_path, is_store
     files = write_copies(tmp_path / "clip", [3, 1, 4, 2])
     if is_stored:
         estimate_optflow.main([f"--frames={tmp_path / 'clip'}", f"--out_dir={tmp_path / 'flow'}"])
-    segmenter, video = lib.Segmenter.from_checkpoint("fast_flow"), open_video(tmp_path / "clip")
-    settings = lib.choose_flow_settings(
-        segmenter.model, [tmp_path / "flow"] if is_stored else [], frame_gap=gap
-    )
+    segmenter, video = Segmenter.from_checkpoint("fast_flow"), open_video(tmp_path / "clip")
+    settings = choose_flow_settings(segmenter.model, [tmp_path / "flow"] if is_stored else [], frame_gap=gap)
     stored = FrameFiles(open_video_flow(settings, video) if is_stored else None)
     expected = []
     with open_frames(segmenter, video, stored, settings, needs_steps=False) as (frames, _):
         for frame in frames:
             expected.append(expected[-1] if frame is None else frame.inputs.flow.channels)
-    for source, flow in zip(lib.flows_of_images(files[::-1], settings), expected[::-1], strict=True):
+    for source, flow in zip(flows_of_images(files[::-1], settings), expected[::-1], strict=True):
         assert np.abs(flow).max() > 1
         np.testing.assert_array_equal(source.read((96, 128)).channels, flow)
 
@@ -121,12 +121,12 @@ def test_all_copies_have_motion_and_folders_agree_with_videos(tmp_path, is_store
 def test_a_damaged_frame_does_not_affect_distant_copies(tmp_path):
     files = write_copies(tmp_path / "clip", [1, 4])
     files[0].write_bytes(b"damaged")
-    (source,) = lib.flows_of_images([files[3]], lib.FlowSettings(QUICK))
+    (source,) = flows_of_images([files[3]], FlowSettings(QUICK))
     assert not source.read((96, 128)).channels.any()
 
 
 def test_the_demo_searches_a_still_scene_once(tmp_path, monkeypatch):
-    files, loaded = write_copies(tmp_path / "clip", [1, 30]), lib.load_model("fast_flow")
+    files, loaded = write_copies(tmp_path / "clip", [1, 30]), load_model("fast_flow")
     monkeypatch.setattr("lib.optflow.window.is_repeat", compare := Mock(wraps=is_repeat))
     frames = [Settings(str(files[idx]), None, "fast_flow", 10, 1, None, (), True) for idx in (15, 1, 30)]
     inner, first, last = (segmenting.segment(each, device="cpu", loaded=loaded) for each in frames)

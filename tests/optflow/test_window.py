@@ -12,21 +12,24 @@ import numpy as np
 import pytest
 from PIL import Image
 
-import lib
 import segment
 from helpers import fails_with, write_frames
+from lib.files.videos import open_video, read_frame
 from lib.optflow import window
 from lib.optflow.estimation import estimate_direction
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import flows_of_images
 from lib.optflow.speed import choose_frame_gaps, measure_speeds
 from lib.runtime.errors import InputError
 from lib.runtime.threads import worker_threads
+from lib.segmenter import Segmenter
 from lib.video.frames import FrameFiles, read_frames
 from lib.video.sources import accept_video
 from scenes import ASTRONAUT, GRAVEL, make_clip
 from ssn_superpixels import VideoGraph
 
 SHAPE = 96, 128
-SETTINGS = lib.FlowSettings("quick", drops_invalid=True)
+SETTINGS = FlowSettings("quick", drops_invalid=True)
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +56,7 @@ def film(n_frames, speed, *, pan=0, noise=1):
 
 
 def stream(folder, settings, mapper=map):
-    video = lib.open_video(folder)
+    video = open_video(folder)
     return read_frames(video, video.read_raw(), FrameFiles(), settings, mapper)
 
 
@@ -65,7 +68,7 @@ def test_neighbors_at_the_gap_give_the_labels_of_the_command(gap, model, tmp_pat
     options = ["--flow", "--nspix=12", f"--frame_gap={gap}", f"--comp_model_weights={model}"]
     segment.main(["--video=clip", *options, "--save_labels=video.h5"])
     segment.main(["clip", *options, "--save_labels=labels/{name}.png"])
-    segmenter = lib.Segmenter.from_checkpoint(model)
+    segmenter = Segmenter.from_checkpoint(model)
     with h5py.File("video.h5") as video:
         for idx, frame in enumerate(frames):
             others = np.clip([idx - gap, idx + gap], 0, 4)
@@ -80,7 +83,7 @@ def test_a_gap_ends_with_its_shot_and_tracks_link_adjacent_frames(tmp_path):
     files, settings = write_frames(tmp_path / "clip", frames), SETTINGS._replace(frame_gap=3)
     expected = [(None, 3), (0, 4), (0, 4), (0, 4), (1, None), (None, None), (None, 8), (6, 8), (6, None)]
     videos = (stream(tmp_path / "clip", each) for each in (settings, SETTINGS))
-    for pair, source, far, near in zip(expected, lib.flows_of_images(files, settings), *videos, strict=True):
+    for pair, source, far, near in zip(expected, flows_of_images(files, settings), *videos, strict=True):
         for flow in (source.read(SHAPE), far.flow):
             np.testing.assert_array_equal(flow.channels, far.flow.channels)
             for neighbor, idx in zip(flow.neighbors, pair, strict=True):
@@ -92,7 +95,7 @@ def test_a_gap_ends_before_a_damaged_frame(tmp_path):
     frames, _ = film(5, 1)
     files = write_frames(tmp_path / "clip", frames)
     files[3].write_bytes(b"damaged")
-    (source,) = lib.flows_of_images(files[:1], SETTINGS._replace(frame_gap=4))
+    (source,) = flows_of_images(files[:1], SETTINGS._replace(frame_gap=4))
     np.testing.assert_array_equal(source.read(SHAPE).neighbors[1].colors, frames[2])
 
 
@@ -102,7 +105,7 @@ def test_each_pair_is_estimated_once_per_direction(gap, n_pairs, n_threads, tmp_
     files, settings = write_frames(tmp_path / "clip", film(12, 1)[0]), SETTINGS._replace(frame_gap=gap)
     monkeypatch.setattr(window, "estimate_direction", estimate := Mock(wraps=window.estimate_direction))
     with worker_threads(n_threads) as mapper:
-        list(mapper(lambda source: source.read(SHAPE), lib.flows_of_images(files, settings)))
+        list(mapper(lambda source: source.read(SHAPE), flows_of_images(files, settings)))
         assert len(estimate.call_args_list) == 2 * n_pairs
         list(stream(tmp_path / "clip", settings, mapper))
         assert len(estimate.call_args_list) == 4 * n_pairs
@@ -111,8 +114,8 @@ def test_each_pair_is_estimated_once_per_direction(gap, n_pairs, n_threads, tmp_
 @pytest.mark.parametrize("idx", [0, 10, 50, 99])
 def test_the_search_in_a_still_scene_is_bounded(idx, tmp_path, monkeypatch):
     files = write_frames(tmp_path / "clip", 100 * [ASTRONAUT[:32, :48]])
-    monkeypatch.setattr("lib.optflow.sources.read_frame", read := Mock(wraps=lib.files.videos.read_frame))
-    (source,) = lib.flows_of_images([files[idx]], SETTINGS)
+    monkeypatch.setattr("lib.optflow.sources.read_frame", read := Mock(wraps=read_frame))
+    (source,) = flows_of_images([files[idx]], SETTINGS)
     assert not source.read((32, 48)).channels.any()
     assert read.call_count <= window.MAX_COPIES + 2
 
@@ -123,7 +126,7 @@ def test_memory_does_not_grow_with_the_number_of_frames(kind, tmp_path):
     for n_frames in (12, 36):
         parts = np.split(np.stack(film(n_frames, 1)[0]), n_frames // 6 if kind == "many folders" else 1)
         folders = [write_frames(tmp_path / f"{n_frames}_{idx}", part) for idx, part in enumerate(parts)]
-        sources = lib.flows_of_images([file for files in folders for file in files], settings)
+        sources = flows_of_images([file for files in folders for file in files], settings)
         flows = (each.read(SHAPE) for each in sources)
         flows = stream(folders[0][0].parent, settings) if kind == "video" else flows
         tracemalloc.start()
@@ -134,7 +137,7 @@ def test_memory_does_not_grow_with_the_number_of_frames(kind, tmp_path):
 
 
 def test_a_worker_gets_the_window_without_its_cache(tmp_path):
-    source = lib.flows_of_images(write_frames(tmp_path / "clip", film(3, 1)[0]), SETTINGS)[1]
+    source = flows_of_images(write_frames(tmp_path / "clip", film(3, 1)[0]), SETTINGS)[1]
     expected, pickled = source.read(SHAPE).channels, pickle.dumps(source)
     assert len(pickled) < 5000
     np.testing.assert_array_equal(pickle.loads(pickled).read(SHAPE).channels, expected)
@@ -197,7 +200,7 @@ def test_flows_that_only_test_for_a_shot_change_are_not_kept(kind, tmp_path, mon
     monkeypatch.setattr(window, "estimate_direction", estimate)
     files, estimated = write_frames(tmp_path / "clip", film(20, 1)[0]), []
     settings = SETTINGS._replace(frame_gap=8, needs_steps=False)
-    flows = (each.read(SHAPE) for each in lib.flows_of_images(files[10:], settings))
+    flows = (each.read(SHAPE) for each in flows_of_images(files[10:], settings))
     flows = stream(tmp_path / "clip", settings) if kind == "video" else flows
     next(flows)
     assert len(estimated) > 16
@@ -254,7 +257,7 @@ def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):
     options = ["--flow", "--nspix=12", "--frame_gap=auto"]
     segment.main(["--video=clip", *options, "--save_labels=video.h5"])
     segment.main(["clip", *options, "--save_labels=labels/{name}.png"])
-    segmenter = lib.Segmenter.from_checkpoint("fast_flow")
+    segmenter = Segmenter.from_checkpoint("fast_flow")
     for idx, others in {1: [0, 6], 9: [8, 10]}.items():
         labels = segmenter(frames[idx], 12, neighbors=list(frames[others])).labels
         with h5py.File("video.h5") as video:
@@ -263,7 +266,7 @@ def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):
 
 
 def test_a_graph_takes_a_gap_but_links_adjacent_frames(caplog):
-    frames, segmenter = film(6, 0.5)[0], lib.Segmenter.from_checkpoint("fast_flow")
+    frames, segmenter = film(6, 0.5)[0], Segmenter.from_checkpoint("fast_flow")
     plain, five, auto = (VideoGraph(segmenter, frames, frame_gap=gap) for gap in (1, 5, "auto"))
     np.testing.assert_array_equal(auto.supervoxels(8), five.supervoxels(8))
     assert (plain.supervoxels(8) != five.supervoxels(8)).any()
@@ -283,4 +286,4 @@ def test_a_graph_takes_a_gap_but_links_adjacent_frames(caplog):
 )
 def test_a_graph_rejects_an_unusable_gap(model, options):
     with pytest.raises(InputError, match="frame_gap"):
-        VideoGraph(lib.Segmenter.from_checkpoint(model), film(2, 1)[0], **options)
+        VideoGraph(Segmenter.from_checkpoint(model), film(2, 1)[0], **options)

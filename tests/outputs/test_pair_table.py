@@ -7,7 +7,7 @@ import numpy as np
 from PIL import Image
 
 import eval_base_model
-import lib
+from lib.datasets.folder import FolderDataset
 from lib.outputs.pair_table import write_pairs
 
 
@@ -34,6 +34,6 @@ def test_an_evaluation_lists_its_samples(tmp_path):
 
 def test_names_stay_text_in_a_spreadsheet(tmp_path):
     write(tmp_path, "=a/007/1.jpg", "masks/007/1.png", "depth/007/1.png")
-    dataset = lib.FolderDataset(tmp_path, channels={"places": [str(tmp_path / "depth")]}, flow_paths=[])
+    dataset = FolderDataset(tmp_path, channels={"places": [str(tmp_path / "depth")]}, flow_paths=[])
     write_pairs({"val": dataset}, tmp_path, are_splits=True)
     assert read_rows(tmp_path)[1] == ["val", "'007", "'=a/007/1.jpg", "masks/007/1.png", "depth/007/1.png"]

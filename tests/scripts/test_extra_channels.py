@@ -9,8 +9,8 @@ import inference_optflow_composite_model
 import train_optflow_composite_model
 from helpers import fails_with, make_quadrants
 from lib.checkpoints.weights import load_model, save_checkpoint
-from lib.inference import Segmenter
 from lib.runtime.errors import RunError
+from lib.segmenter import Segmenter
 from model import CompositeSSNModel
 
 TRAINING = [

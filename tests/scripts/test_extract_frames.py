@@ -8,8 +8,12 @@ import tifffile
 from PIL import Image
 
 import extract_frames
-import lib
 from helpers import fails_with, translated_frames, write_video
+from lib.checkpoints.weights import load_model
+from lib.datasets.folder import FolderDataset
+from lib.datasets.videos import add_flow
+from lib.files.videos import open_video
+from lib.optflow.settings import choose_flow_settings
 from lib.runtime.errors import InputError
 from lib.video.frames import FrameFiles, read_frames
 
@@ -38,10 +42,10 @@ def test_a_variable_frame_rate_gives_the_flow_of_inference():
     Path("videos/masks/clip").mkdir(parents=True)
     for idx in (0, 3, 5):
         Image.fromarray(np.tri(*SHAPE, dtype=np.uint8)).save(f"videos/masks/clip/{idx:05}.png")
-    settings = lib.choose_flow_settings(lib.load_model("fast_flow").model)
-    dataset = lib.FolderDataset(Path("videos"), flow_paths=())
-    lib.add_flow(dataset, settings)
-    video = lib.open_video(clip)
+    settings = choose_flow_settings(load_model("fast_flow").model)
+    dataset = FolderDataset(Path("videos"), flow_paths=())
+    add_flow(dataset, settings)
+    video = open_video(clip)
     inferred = list(read_frames(video, video.read_raw(), FrameFiles(), settings))
     for image, idx in zip(dataset, (0, 3, 5), strict=True):
         np.testing.assert_array_equal(image.extra, inferred[idx].flow.channels)
@@ -62,7 +66,7 @@ def test_a_time_series_keeps_its_values(axes, shape, dtype, suffix):
     write_stack("cells.tif", values, axes)
     (folder,) = extract_frames.main(["cells.tif"])
     assert {file.suffix for file in folder.iterdir()} == {suffix}
-    frames = [frame.colors for frame in lib.open_video(folder).read_raw()]
+    frames = [frame.colors for frame in open_video(folder).read_raw()]
     expected = np.moveaxis(values, 1, 3) if "C" in axes else values
     np.testing.assert_array_equal(np.squeeze(frames), expected)
 
@@ -74,10 +78,10 @@ def test_stacks_are_rejected_until_they_are_extracted():
     write_stack("videos/images/cells.tif", frames, "TYX")
     write_stack("videos/masks/cells.tif", masks, "TYX")
     with pytest.raises(InputError, match=r"python extract_frames\.py videos/images/cells\.tif"):
-        lib.FolderDataset(Path("videos"), flow_paths=())
+        FolderDataset(Path("videos"), flow_paths=())
     extract_frames.main(["videos/images/cells.tif"])
     extract_frames.main(["videos/masks/cells.tif", "--masks"])
-    (image,) = lib.FolderDataset(Path("videos"), flow_paths=())
+    (image,) = FolderDataset(Path("videos"), flow_paths=())
     np.testing.assert_array_equal(image.annotations[0], masks[0])
 
 
@@ -128,7 +132,7 @@ def test_no_file_changes_if_a_mask_would_be_lost(mask, capsys):
 
 def test_a_range_keeps_its_numbers_and_the_other_frames(capsys, caplog):
     caplog.set_level("INFO")
-    frames = list(lib.open_video(write_clip(6)).read())
+    frames = list(open_video(write_clip(6)).read())
     extract_frames.main(["clip.mp4", "--first", "1", "--last", "2"])
     (folder,) = extract_frames.main(["clip.mp4", "--first", "5", "--overwrite"])
     assert caplog.messages[-1].endswith("videos/masks/clip/00005.png")
@@ -146,7 +150,7 @@ def test_colors_of_10_bits_fill_their_file():
     file = extract_frames.main(["clip.mkv"])[0] / "00000.tif"
     with Image.open(file) as shown:
         np.testing.assert_allclose(np.asarray(shown, float), image, atol=3)
-    (frame,) = lib.open_video(Path("clip.mkv")).read_raw()
+    (frame,) = open_video(Path("clip.mkv")).read_raw()
     np.testing.assert_array_equal(tifffile.imread(file) >> 6, frame.colors)
     assert file.stat().st_size < frame.colors.nbytes
 

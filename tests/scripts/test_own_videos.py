@@ -14,14 +14,22 @@ import torch
 from PIL import Image
 
 import eval_optflow_composite_model as evaluation
-import lib
 import segment
 import train_base_model
 import train_optflow_composite_model as training
 from demo.make_videos import draw_video
 from helpers import fails_with, make_texture, write_flo
+from lib.datasets.folder import FolderDataset
 from lib.datasets.splits import separate
+from lib.datasets.videos import add_flow
+from lib.evaluation.methods import have_same_weights
+from lib.optflow.estimation import estimate_flow
+from lib.optflow.settings import FlowSettings, choose_flow_settings
+from lib.optflow.sources import flows_of_images
+from lib.segmenter import Segmenter
 from lib.training import fusion_crops
+from lib.training.baselines import choose_baselines
+from lib.training.conclusion import conclude
 from lib.training.gain import DEFAULT_FLOW_MODEL, START, list_doubts
 from ssn_superpixels import SuperpixelLayer, load_model
 
@@ -71,7 +79,7 @@ def write_flow_files(folder, video, n_frames, suffix=".flo"):
 
 
 def open_videos(root="videos", **options):
-    return lib.FolderDataset(Path(root), flow_paths=(), **options)
+    return FolderDataset(Path(root), flow_paths=(), **options)
 
 
 def warnings_in(caplog):
@@ -125,7 +133,7 @@ def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch)
     assert has_directions[4] == [False, True]
     assert paths or has_directions[1] == [False, True]
 
-    flows, prepare = [], lib.Segmenter.prepare
+    flows, prepare = [], Segmenter.prepare
 
     def record(segmenter, *args, **options):
         picture = prepare(segmenter, *args, **options)
@@ -133,7 +141,7 @@ def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch)
             flows.append(picture.flow)
         return picture
 
-    monkeypatch.setattr(lib.Segmenter, "prepare", record)
+    monkeypatch.setattr(Segmenter, "prepare", record)
     common = ["--flow", *paths, "--nspix=8"]
     for main, argv in (
         (evaluation.main, ["--data_root=videos", *BRIEF]),
@@ -153,9 +161,9 @@ def test_a_run_without_a_gain_keeps_the_initial_model(caplog):
     run = training.main([*ON_VIDEOS, *ONE_STEP, "--lr=1e-12", "--ema_decay=0"])
     options = advised_options(caplog)
     run.scores = [[0.0]]
-    lib.conclude(run, lib.choose_baselines(run.model, lib.load_model("fast_flow").model))
-    best, initial = lib.load_model("log/best_model.pth"), lib.load_model("fast_flow")
-    assert lib.have_same_weights(best.model, initial.model)
+    conclude(run, choose_baselines(run.model, load_model("fast_flow").model))
+    best, initial = load_model("log/best_model.pth"), load_model("fast_flow")
+    assert have_same_weights(best.model, initial.model)
     assert best.settings() == initial.settings()
     segment.main(options)
     assert len(list(Path("log/overlays").iterdir())) == 3
@@ -208,7 +216,7 @@ def test_a_new_network_is_compared_with_the_pretrained_flow_model():
 def test_another_base_gets_a_new_network(base_weights):
     write_videos()
     run = training.main([*ON_VIDEOS, *ONE_STEP, f"--base_model_weights={base_weights}", "--nworkers=0"])
-    assert lib.have_same_weights(run.model.colour_alone(), lib.load_model(base_weights).model)
+    assert have_same_weights(run.model.colour_alone(), load_model(base_weights).model)
 
 
 @pytest.mark.integration
@@ -232,7 +240,7 @@ def test_a_depth_model_is_fine_tuned(capsys):
     options = ["--data_root=videos", *ONE_STEP, "--extra", "depth"]
     training.main([*options, "--extra_missing=0", "--out_dir=first"])
     run = training.main([*options, "--init_weights=first/last_model.pth", "--lr=1e-12"])
-    initial = lib.load_model("first/last_model.pth")
+    initial = load_model("first/last_model.pth")
     torch.testing.assert_close([*run.model.parameters()], [*initial.model.parameters()])
     assert run.segmenter.scales == initial.scales
     assert START in run.gains
@@ -279,7 +287,7 @@ def test_wrong_options_name_the_next_step(options, message, optflow_folder, caps
     for video in ("bay", "reef"):
         Path("raft", video).mkdir(parents=True)
         frames = (Image.open(f"videos/images/{video}/0000{idx}.png") for idx in (1, 2))
-        np.save(f"raft/{video}/00001.npy", lib.estimate_flow(*frames))
+        np.save(f"raft/{video}/00001.npy", estimate_flow(*frames))
     assert re.search(
         message, fails_with(training.main, ["--data_root=videos", *ONE_STEP, *options.split()], capsys)
     )
@@ -322,7 +330,7 @@ def test_a_frame_without_any_neighbor_is_rejected(capsys):
 def test_fully_annotated_videos_are_accepted_and_gaps_are_reported(numbers, n_warnings, caplog):
     write_video("bay", make_still_scene(3, 2), numbers, numbers=numbers)
     dataset = open_videos()
-    lib.add_flow(dataset, lib.FlowSettings("medium"))
+    add_flow(dataset, FlowSettings("medium"))
     assert np.median(dataset[1].extra[20:50, 2:32], axis=(0, 1)) == pytest.approx([0, 2, 0, -2], abs=0.3)
     assert len(warnings_in(caplog)) == n_warnings
 
@@ -375,7 +383,7 @@ def test_the_flow_of_davis_is_estimated(davis_root):
     assert START not in run.gains
     assert run.tasks[0].still_images is None
     frame = run.data.train_set.image_files[0]
-    (flow,) = lib.flows_of_images([frame], lib.choose_flow_settings(run.model))
+    (flow,) = flows_of_images([frame], choose_flow_settings(run.model))
     np.testing.assert_array_equal(run.data.train_set[0].extra, flow.read((60, 92)).channels)
     results = evaluation.main([f"--davis_root={davis_root}", f"--davis_split={both}", "--nspix=8", *BRIEF])
     assert [row["images"] for row in results["DAVIS both.txt"]] == [4, 4, 4]

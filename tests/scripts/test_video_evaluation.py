@@ -13,13 +13,15 @@ from PIL import Image
 
 import eval_base_model
 import eval_optflow_composite_model
-import lib
 from helpers import fails_with, make_quadrants, translated_frames, write_frames
 from lib.datasets.base import SegmentedImage
 from lib.datasets.davis import DAVISDataset
+from lib.datasets.folder import FolderDataset
+from lib.datasets.videos import add_flow
 from lib.evaluation.methods import NetworkMethod, Setting
 from lib.evaluation.whole_videos import VideoMethod, in_videos, score_videos
 from lib.optflow.estimation import QUICK, estimate_flow_between
+from lib.optflow.settings import choose_flow_settings
 from lib.segmenter import Segmenter
 from scenes import make_clip
 
@@ -192,8 +194,8 @@ def test_tracking_links_adjacent_frames_although_the_model_takes_a_gap(tmp_path)
     for name, arrays in (("images", frames), ("masks", np.uint8(masks))):
         (tmp_path / name).mkdir()
         write_frames(tmp_path / name / "car", arrays)
-    dataset, segmenter = lib.FolderDataset(tmp_path, flow_paths=()), Segmenter.from_checkpoint("fast_flow")
-    lib.add_flow(dataset, lib.choose_flow_settings(segmenter.model, frame_gap=3))
+    dataset, segmenter = FolderDataset(tmp_path, flow_paths=()), Segmenter.from_checkpoint("fast_flow")
+    add_flow(dataset, choose_flow_settings(segmenter.model, frame_gap=3))
     _, tracked = in_videos(NetworkMethod("flow", segmenter), [24])
     list(score_videos([replace(tracked, start=lambda video, setting: label)], dataset, [24], title="Set"))
     np.testing.assert_array_equal(steps[1], estimate_flow_between(*frames[:2], QUICK))

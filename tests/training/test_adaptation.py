@@ -9,11 +9,13 @@ import torch
 from PIL import Image
 
 import eval_base_model
-import lib
 import segment
 import train_base_model
 import train_optflow_composite_model
+from lib.checkpoints.weights import load_model
+from lib.evaluation.methods import have_same_weights
 from lib.metrics import score_label_maps
+from lib.training.build_models import build_channel_composite
 from scenes import make_scene, make_scenes, write_scenes
 from ssn_superpixels import InputError, Segmenter, Tracker
 
@@ -52,7 +54,7 @@ def adapted(data, tmp_path_factory):
 def test_superpixels_learn_to_follow_a_texture_and_to_ignore_stronger_colors(adapted):
     before, after = (1 - measure_asa(Segmenter.from_checkpoint(each)) for each in ("fast", adapted))
     assert after < 0.7 * before  # The ratio is 0.26 to 0.62 over seven seeds.
-    assert lib.load_model(adapted, kind="base").model.is_adapted
+    assert load_model(adapted, kind="base").model.is_adapted
     assert (adapted.parent / "pictures/before_after.png").exists()
 
 
@@ -93,8 +95,8 @@ def test_the_scripts_take_it_as_a_base_model(adapted, data, tmp_path):
 
 
 def test_a_composite_starts_from_its_network_and_keeps_it_for_rgb(adapted, tmp_path):
-    base = lib.load_model(adapted)
-    model = lib.build_channel_composite(base, 1).model.eval()
+    base = load_model(adapted)
+    model = build_channel_composite(base, 1).model.eval()
     inputs = 10 * torch.randn(1, 5, 40, 56), torch.rand(1, 3, 40, 56)
     expected = base.model(*inputs, torch.empty(1, 0, 40, 56)).embedding
     torch.testing.assert_close(
@@ -105,7 +107,7 @@ def test_a_composite_starts_from_its_network_and_keeps_it_for_rgb(adapted, tmp_p
     options = f"--data_root {data}/images --extra {data}/depth --base_model_weights {adapted} --val_nspix 6"
     train_optflow_composite_model.main(f"{options} --train_iter 1 --out_dir {tmp_path / 'log'}".split())
     composite, image_rgb = Segmenter.from_checkpoint(tmp_path / "log/best_model.pth"), UNSEEN[0].image_rgb
-    assert lib.have_same_weights(composite.model.colour_alone(), base.model)
+    assert have_same_weights(composite.model.colour_alone(), base.model)
     expected = Segmenter.from_checkpoint(adapted)(image_rgb, 6).labels
     np.testing.assert_array_equal(composite(image_rgb, 6, extra=np.ones(SHAPE)).labels, expected)
 
@@ -115,9 +117,7 @@ def test_a_run_continues_from_it_and_never_ends_worse(adapted, data, tmp_path, c
     harmful = "--train_iter 2 --test_interval 2 --lr 0.1 --ema_decay 0"
     # On the two images that are held out by default, the harm would be within the noise.
     adapt(data, tmp_path, f"--init_weights {adapted} {harmful} --hold_out 2")
-    assert lib.have_same_weights(
-        *(lib.load_model(each).model for each in (adapted, tmp_path / "best_model.pth"))
-    )
+    assert have_same_weights(*(load_model(each).model for each in (adapted, tmp_path / "best_model.pth")))
     assert "best_model.pth, with the initial weights" in caplog.text
     assert caplog.messages[-1].startswith("next: ")
 

@@ -9,8 +9,8 @@ import torch
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.synthetic import SyntheticDataset
-from lib.training import Recipe, RunSettings
 from lib.training.crops import Crop, TrainingCrops, draw_patch_jitter, jitter_colors, training_batches
+from lib.training.recipe import Recipe, RunSettings
 from scenes import make_scene
 
 CPU = torch.device("cpu")

@@ -10,10 +10,13 @@ import torch
 from PIL import Image
 from skimage.data import binary_blobs
 
-import lib
 import segment
 import train_base_model
+from lib.datasets.base import hold_out
+from lib.datasets.davis import DAVISDataset
+from lib.datasets.folder import FolderDataset
 from lib.runtime.errors import InputError
+from lib.training.data import prepare_data
 from lib.training.run_folder import read_log
 from scenes import make_scenes, write_scenes
 
@@ -59,12 +62,12 @@ def write_video(name, n_frames, image_path="data/{name}_{idx}.jpg", mask_path="d
 
 def open_davis(*videos):
     Path("list.txt").write_text("\n".join(videos))
-    return lib.DAVISDataset(Path(), "list.txt")
+    return DAVISDataset(Path(), "list.txt")
 
 
 def prepare(root="data", **options):
-    train_set, val_set = lib.hold_out(lib.FolderDataset(Path(root), **options), "auto")
-    return lib.prepare_data(train_set, {"val": val_set})
+    train_set, val_set = hold_out(FolderDataset(Path(root), **options), "auto")
+    return prepare_data(train_set, {"val": val_set})
 
 
 @pytest.fixture
@@ -80,7 +83,7 @@ def davis():
 
 @pytest.mark.usefixtures("davis")
 def test_validation_videos_are_separated_before_they_are_thinned():
-    data = lib.prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, max_validation_frames=2)
+    data = prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, max_validation_frames=2)
     assert data.train_set.image_names == ["a/0.jpg", "a/1.jpg"]
     assert data.scored_set.image_names == ["b/0.jpg", "b/3.jpg"]
     assert data.is_disjoint
@@ -89,10 +92,10 @@ def test_validation_videos_are_separated_before_they_are_thinned():
 @pytest.mark.usefixtures("davis")
 def test_a_resumed_run_that_has_trained_on_a_validation_video_is_not_disjoint():
     """Version 1.11 removed only the thinned frames from the training set."""
-    leaked = lib.prepare_data(open_davis("b").subset([1, 2, 4, 5]), {})
+    leaked = prepare_data(open_davis("b").subset([1, 2, 4, 5]), {})
     torch.save({"weights": {"bias": torch.zeros(1)}, **leaked.description}, "last_model.pth")
     options = {"resume": Path("last_model.pth"), "max_validation_frames": 2}
-    assert not lib.prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, **options).is_disjoint
+    assert not prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, **options).is_disjoint
 
 
 def test_a_copied_frame_is_the_only_one_of_its_video_that_is_not_trained_on():
@@ -101,7 +104,7 @@ def test_a_copied_frame_is_the_only_one_of_its_video_that_is_not_trained_on():
     Path("val").mkdir()
     for suffix in ("jpg", "png"):
         shutil.copy(f"data/car_2.{suffix}", f"val/other.{suffix}")
-    data = lib.prepare_data(lib.FolderDataset(Path("data")), {"val": lib.FolderDataset(Path("val"))})
+    data = prepare_data(FolderDataset(Path("data")), {"val": FolderDataset(Path("val"))})
     frames = [f"{name}_{idx}" for name in ("bus", "car", "van") for idx in range(4)]
     assert data.train_set.image_names == [frame for frame in frames if frame != "car_2"]
     assert not data.is_disjoint  # The other frames of its video are trained on.
@@ -136,8 +139,8 @@ def test_images_that_trained_the_initial_checkpoint_are_not_held_out():
     write_scenes("data", make_scenes("texture", 4))
     first = train("--data_root data --val_nspix 6").data
     sources = [Path("log/last_model.pth")]
-    assert lib.prepare_data(first.train_set, first.validation_sets, sources=sources).is_disjoint
-    assert not lib.prepare_data(first.scored_set, {"val": first.train_set}, sources=sources).is_disjoint
+    assert prepare_data(first.train_set, first.validation_sets, sources=sources).is_disjoint
+    assert not prepare_data(first.scored_set, {"val": first.train_set}, sources=sources).is_disjoint
 
 
 @pytest.mark.parametrize(

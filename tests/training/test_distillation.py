@@ -7,9 +7,9 @@ import train_base_model
 from lib.checkpoints.weights import load_model
 from lib.losses import distillation_loss
 from lib.runtime.pipeline_settings import HALF_RESOLUTION
-from lib.training import CountRange, Recipe
 from lib.training.distillation import DistillationCrops
 from lib.training.optimizers import learning_rate
+from lib.training.recipe import CountRange, Recipe
 from lib.training.run_folder import read_log
 from lib.training.tasks import DistillationTask, SlicTask
 from scenes import make_scene

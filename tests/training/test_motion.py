@@ -8,15 +8,20 @@ import numpy as np
 import pytest
 import torch
 
-import lib
+from lib.checkpoints.weights import load_model
 from lib.losses import motion_loss
 from lib.runtime.defaults import VOID
-from lib.training import Recipe, RunSettings
+from lib.training import engine
+from lib.training.build_models import build_adapted_model, build_flow_composite
+from lib.training.data import prepare_data
 from lib.training.fusion_crops import FusionCrops
 from lib.training.motion_targets import motion_target
 from lib.training.optimizers import Muon
+from lib.training.recipe import Recipe, RunSettings
+from lib.training.run import build_run
 from lib.training.run_folder import read_log
 from lib.training.scenes import synthetic_motion
+from lib.training.tasks import FusionTask
 from scenes import make_scene, make_scenes
 
 
@@ -57,7 +62,7 @@ def test_the_loss_by_hand():
 
 
 def build_crops(scene, still_images=(), **recipe):
-    model, scales, *_ = lib.load_model("fast_flow")
+    model, scales, *_ = load_model("fast_flow")
     return FusionCrops([scene], Recipe(**recipe), model=model, scales=scales, still_images=still_images)
 
 
@@ -75,7 +80,7 @@ def test_a_mask_that_joins_two_objects_does_not_teach_that_they_have_no_boundary
 def test_the_lowest_label_of_a_crop_without_background_still_moves():
     scene = make_scene("flow")
     frames = [scene, scene._replace(annotations=[2 - scene.annotations[0]]), scene]
-    model, scales, *_ = lib.load_model("fast_flow")
+    model, scales, *_ = load_model("fast_flow")
     crops = FusionCrops(frames, Recipe(batch_size=1), model=model, scales=scales, still_images=())
     # Only in the second frame, the lowest label is the disk, which is smaller than its surroundings.
     drawn = (crops[idx] for idx in range(16))
@@ -129,8 +134,8 @@ def test_own_videos_get_a_few_crowds_that_contradict_no_annotation():
 
 @pytest.mark.parametrize(("widths", "has_objects"), [((98, 15, 15), True), ((42, 43, 43), False)])
 def test_classes_without_a_background_train_all_channels_by_affinity(widths, has_objects, caplog):
-    model, scales, *_ = lib.load_model("fast_flow")
-    task = lib.FusionTask(model, scales, Recipe(), torch.autocast("cpu", enabled=False), still_images=())
+    model, scales, *_ = load_model("fast_flow")
+    task = FusionTask(model, scales, Recipe(), torch.autocast("cpu", enabled=False), still_images=())
     classes = np.tile(np.repeat(np.int32([3, 1, 2]), widths), (96, 1))
     crop = task.crops([make_scene("flow")._replace(annotations=[classes])])[0]
     losses = task.losses(torch.utils.data.default_collate([crop]), 0)
@@ -151,9 +156,9 @@ def test_own_videos_with_stored_flow_need_no_opencv(monkeypatch, caplog):
 
 def train(start, n_steps, resume=None):
     """Train in the current folder, and return the last line of the log that has losses."""
-    recipe, data = Recipe(n_steps=n_steps, batch_size=1), lib.prepare_data(make_scenes("flow", 2), {})
+    recipe, data = Recipe(n_steps=n_steps, batch_size=1), prepare_data(make_scenes("flow", 2), {})
     settings, device = RunSettings(n_workers=0), torch.device("cpu")
-    lib.train(lib.build_run(start, data, recipe, settings, device, still_images=(), resume=resume))
+    engine.train(build_run(start, data, recipe, settings, device, still_images=(), resume=resume))
     return read_log(Path("log/log.jsonl"))[-2]
 
 
@@ -162,18 +167,18 @@ def train(start, n_steps, resume=None):
 @pytest.mark.parametrize("is_adapted", [False, True])
 def test_the_affinity_loss_keeps_a_channel_of_any_embedding(n_features, is_adapted, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    base = lib.load_model("fast")
-    base = lib.build_adapted_model(base, n_extra_features=n_features) if is_adapted else base
-    losses = train(lib.build_flow_composite(base, n_extra_features=n_features), 1)
+    base = load_model("fast")
+    base = build_adapted_model(base, n_extra_features=n_features) if is_adapted else base
+    losses = train(build_flow_composite(base, n_extra_features=n_features), 1)
     assert losses["affinity"] > 0
     assert ("motion" in losses) == (n_features > 2)
-    assert lib.load_model("log/last_model.pth").model.n_motion_features == (2 if n_features > 2 else 0)
+    assert load_model("log/last_model.pth").model.n_motion_features == (2 if n_features > 2 else 0)
 
 
 @pytest.mark.slow
 def test_a_run_resumes_with_its_own_losses(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    start, path = lib.load_model("fast_flow"), Path("log/last_model.pth")
+    start, path = load_model("fast_flow"), Path("log/last_model.pth")
     train(start, 1)
     assert "motion" in train(start, 2, path)
     checkpoint = torch.load(path)
@@ -205,7 +210,7 @@ def test_the_control_gets_the_middle_frames_of_the_flow_model(monkeypatch):
     scenes, shown = make_scenes("flow", 2, (64, 80)), []
     streams = [
         FusionCrops(scenes, Recipe(), model=each.model, scales=each.scales, still_images=scenes)
-        for each in (lib.load_model("fast_flow"), lib.build_adapted_model(lib.load_model("fast")))
+        for each in (load_model("fast_flow"), build_adapted_model(load_model("fast")))
     ]
     for number in range(60):
         camouflage.reset_mock()

@@ -7,13 +7,16 @@ from pathlib import Path
 import pytest
 import torch
 
-import lib
 import train_base_model
 import train_optflow_composite_model
+from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.cli.advice import advise
 from lib.cli.entry_point import with_options
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError, RunError
+from lib.training.baselines import choose_baselines
+from lib.training.build_models import build_fast_model, build_paper_model
+from lib.training.conclusion import conclude
 from lib.training.gain import DEFAULT_MODEL
 from programs import REPO_ROOT, run_python
 
@@ -70,9 +73,9 @@ def test_a_resumed_run_neither_gains_nor_loses_a_teacher(first, other):
 
 
 @pytest.mark.parametrize("architecture", ["unet", "ssn"])
-@pytest.mark.parametrize("builder", ["build_fast_model", "build_paper_model"])
-def test_untrained_features_start_from_the_scaled_input(builder, architecture):
-    network = getattr(lib, builder)(architecture=architecture, n_mid_channels=4).model.feature_extract.eval()
+@pytest.mark.parametrize("build", [build_fast_model, build_paper_model])
+def test_untrained_features_start_from_the_scaled_input(build, architecture):
+    network = build(architecture=architecture, n_mid_channels=4).model.feature_extract.eval()
     for module in network.modules():  # This silences the hidden channels.
         if isinstance(module, torch.nn.BatchNorm2d):
             torch.nn.init.zeros_(module.weight)
@@ -86,9 +89,9 @@ def test_untrained_features_start_from_the_scaled_input(builder, architecture):
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_verdict", "random_backbone")
 def test_scratch_trains_both_networks_and_resumes_exactly(device, monkeypatch):
-    monkeypatch.setattr(lib, "resolve_device", lambda _: device)
+    monkeypatch.setattr(train_base_model, "resolve_device", lambda _: device)
     train("--recipe scratch --train_iter 2 --save_interval 1")
-    first, whole = (lib.read_run(Path(f"log/checkpoint_{step:08}.pth"))["last_weights"] for step in (1, 2))
+    first, whole = (read_checkpoint(Path(f"log/checkpoint_{step:08}.pth"))["last_weights"] for step in (1, 2))
     changed = {key.split(".")[0] for key in whole if "weight" in key and not whole[key].equal(first[key])}
     assert changed == {"feature_extract", "contours"}
     resumed = train_base_model.main(["--resume=log/checkpoint_00000001.pth"]).model.cpu()
@@ -102,7 +105,7 @@ def test_cpu_trains_the_features_of_scratch_and_copies_the_detector():
     scratch, cpu = (train(f"--recipe {name} --train_iter 3 --out_dir {name}") for name in ("scratch", "cpu"))
     features = (run.model.feature_extract.state_dict() for run in (scratch, cpu))
     torch.testing.assert_close(*features, rtol=0, atol=0)
-    fast = lib.load_model("fast").model
+    fast = load_model("fast").model
     torch.testing.assert_close(cpu.model.contours.state_dict(), fast.contours.state_dict())
     assert scratch.model.config() | {"pipeline": None} == fast.config() | {"pipeline": None}
 
@@ -126,7 +129,7 @@ def main():
         train_base_model.main([*"{SHORT} --recipe scratch --resume auto --train_iter".split(), n_steps])
     eval_base_model.main("--bsds_root BSR --base_model_weights log/best_model.pth --nworkers 0".split())
 
-lib.start_contour_network = ContourNetwork
+start_contour_network = ContourNetwork
 cli.run(main)
 """
 
@@ -150,7 +153,7 @@ def test_the_verdict_says_whether_a_run_matches_fast(caplog):
     for loss, verdict, advice in ((0.001, "matches", "next"), (0.003, "does not match", "use the default")):
         caplog.clear()
         run.scores = [[run.baseline_scores[DEFAULT_MODEL] - loss]]
-        lib.conclude(run, lib.choose_baselines(run.model, replicates_default=True))
+        conclude(run, choose_baselines(run.model, replicates_default=True))
         assert f"the run {verdict} the default model" in caplog.text
         assert "learning_rate" not in caplog.text
         assert advise(args, run).startswith(advice)

@@ -11,13 +11,13 @@ import pytest
 import torch
 from PIL import Image
 
-import lib
 import train_base_model
+from lib.datasets.folder import FolderDataset
 from lib.datasets.loaders import start_loader
 from lib.datasets.synthetic import SyntheticDataset
 from lib.runtime.errors import RunError, is_lost_worker
-from lib.training import Recipe, RunSettings
 from lib.training.crops import TrainingCrops, training_batches
+from lib.training.recipe import Recipe, RunSettings
 from programs import CONTEXT
 from scenes import make_scenes, write_scenes
 
@@ -42,7 +42,7 @@ def load(kind, **settings):
 @pytest.mark.parametrize("given", [[], ["--nworkers=0"]])
 def test_only_a_gpu_gets_workers_by_default(device, given, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(lib, "resolve_device", lambda _: device)
+    monkeypatch.setattr(train_base_model, "resolve_device", lambda _: device)
     write_scenes(tmp_path / "data", make_scenes("rgb", 3))
     settings = train_base_model.main(["--data_root=data/images", "--recipe=adapt", *given]).settings
     assert settings.n_workers == (0 if given or device.type == "cpu" else 4)
@@ -97,7 +97,7 @@ def test_all_copies_of_the_cache_share_its_limit(method, is_cached, gpu, tmp_pat
     monkeypatch.setattr("lib.training.crops._load_batches", lambda *_, **__: iter(()))
     monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: method)
     kind = Mock(side_effect=partial(TrainingCrops, recipe=RECIPE))
-    dataset = lib.FolderDataset(tmp_path / "images")
+    dataset = FolderDataset(tmp_path / "images")
     list(training_batches(dataset, {"task": (kind, 2)}, RECIPE, RunSettings(n_workers=1), gpu))
     assert isinstance(kind.call_args.args[0], list) == is_cached
 

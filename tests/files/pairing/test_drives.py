@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-import lib
+from lib.datasets.channels import find_channels
+from lib.datasets.folder import FolderDataset
 from lib.files.ground_truth.labels import find_labels
 from lib.files.ground_truth.meaning import decide
 from lib.runtime.errors import InputError
@@ -41,7 +42,7 @@ def write(*names):
 def test_labels_on_another_drive_are_paired_and_read():
     write("drive_d/hall/1.jpg", "drive_d/road/1.jpg")
     masks = write("masks/hall/1.png", "masks/road/1.png")
-    dataset = lib.FolderDataset(Path("drive_d").absolute(), label_places=[str(Path("masks").absolute())])
+    dataset = FolderDataset(Path("drive_d").absolute(), label_places=[str(Path("masks").absolute())])
     assert [list(files) for files in dataset.label_files] == [[mask] for mask in masks]
     labels = find_labels(dataset.image_files, [str(Path("masks").absolute())])
     decision = decide(labels, Path("drive_d"), read_image=lambda _: np.zeros((16, 24, 3), np.uint8))
@@ -52,4 +53,4 @@ def test_a_choice_between_files_on_another_drive_names_them():
     images = write("rgb/a.jpg")
     depth, _ = write("drive_d/a_depth.png", "drive_d/a_ir.png")
     with pytest.raises(InputError, match=r"choose: .*drive_d.\{name\}_depth.png"):
-        lib.find_channels(images, [str(depth.parent)])
+        find_channels(images, [str(depth.parent)])

@@ -10,9 +10,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-import lib
-from lib.datasets.channels import find_frame_channels
+from lib.datasets.channels import find_channels, find_frame_channels
 from lib.datasets.constraints import find_known_in_frames
+from lib.datasets.folder import FolderDataset
+from lib.optflow.settings import FlowSettings
+from lib.optflow.sources import flows_of_images
 from lib.runtime.errors import InputError
 
 LINES = Path(__file__).with_name("layouts.txt").read_text(encoding="utf-8")
@@ -50,7 +52,7 @@ def write_files(names):
 def find_pairs(names, task, given, *sources):
     """Return the files of each image that has some."""
     if task in ("images", "videos"):
-        dataset = lib.FolderDataset(
+        dataset = FolderDataset(
             Path(given), label_places=sources, flow_paths=[] if task == "videos" else None
         )
         images, files = dataset.image_files, dataset.label_files
@@ -64,14 +66,14 @@ def find_pairs(names, task, given, *sources):
         else:
             files = [extra.files for extra in find_frame_channels(video, len(images), sources, every=every)]
     elif task == "groups":
-        videos = lib.FolderDataset(Path(given), flow_paths=[]).videos.values()
+        videos = FolderDataset(Path(given), flow_paths=[]).videos.values()
         images, files = zip(*((video.frames[0], video.frames[1:]) for video in videos), strict=True)
     elif task == "extra":
         images = sorted(Path().glob(given))
-        files = [extra.files for extra in lib.find_channels(images, sources)]
+        files = [extra.files for extra in find_channels(images, sources)]
     else:
         images = sorted(Path().glob(given))
-        flows = lib.flows_of_images(images, lib.FlowSettings(paths=[*map(Path, sources)], preset="medium"))
+        flows = flows_of_images(images, FlowSettings(paths=[*map(Path, sources)], preset="medium"))
         files = [flow.files[-1:] for flow in flows]  # The file before it is inverted for the backward flow.
     return {
         str(image): sorted(map(os.path.relpath, own)) for image, own in zip(images, files, strict=True) if own

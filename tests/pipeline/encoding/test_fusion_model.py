@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 import torch
 
-import lib
+from lib.checkpoints.weights import load_model
 from lib.pipeline.encoding import strips
 from lib.pipeline.merging.merge_tree import merge_graph
+from lib.training.build_models import build_channel_composite
 from ssn_superpixels import InputError, Segmenter, Tracker
 
 load = cache(Segmenter.from_checkpoint)
@@ -103,7 +104,7 @@ def test_no_information_gives_exactly_the_rgb_result():
     rgb, zoom = load("fast")(IMAGE, 8).labels, np.dstack(np.indices(DISK.shape)) / 50 + 3
     np.testing.assert_array_equal(load("fast_flow", extra_weight=0)(IMAGE, 8, flow=FLOW).labels, rgb)
     np.testing.assert_array_equal(load("fast_flow")(IMAGE, 8, flow=zoom).labels, rgb)
-    model, scales, _, merging = lib.build_channel_composite(lib.load_model("fast"), 2)
+    model, scales, _, merging = build_channel_composite(load_model("fast"), 2)
     segmenter = Segmenter(model, scales, merging=merging)
     np.testing.assert_array_equal(
         segmenter(IMAGE, 8, extra=np.full((*DISK.shape, 2), (3, np.nan))).labels, rgb
@@ -183,6 +184,6 @@ def test_a_small_moving_object_survives_among_few_superpixels():
 
 
 def test_segment_of_a_fusion_model_points_to_the_segmenter():
-    model, scales, *_ = lib.load_model("fast_flow")
+    model, scales, *_ = load_model("fast_flow")
     with pytest.raises(InputError, match="use `Segmenter"):
         model.segment(torch.zeros(1, 3, 20, 31), 4, scales)

@@ -9,20 +9,24 @@ from PIL import Image
 
 import estimate_optflow
 import eval_optflow_composite_model
-import lib
 import segment
 from demo import segmenting
 from demo.clicks import View
 from demo.settings import SecondFile, Settings
 from helpers import agreement
+from lib.checkpoints.weights import load_model
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
+from lib.datasets.videos import add_flow
 from lib.networks.fusion import N_WARPING_DESCRIPTORS, FusionNetwork
+from lib.optflow.settings import choose_flow_settings
 from lib.pipeline.encoding.motion import describe_flow
 from lib.pipeline.encoding.warping import warping_errors
 from lib.pipeline.preprocessing.image import Neighbors, Picture
-from lib.training import Recipe, augmentation
+from lib.training import augmentation
+from lib.training.build_models import build_flow_composite
 from lib.training.fusion_crops import FusionCrops
+from lib.training.recipe import Recipe
 from scenes import ASTRONAUT, GRAVEL
 from ssn_superpixels import InputError, Segmenter, Tracker, VideoGraph
 
@@ -197,7 +201,7 @@ def test_given_flow_needs_no_opencv(segmenter, errors, monkeypatch):
 
 
 def test_a_model_without_warping_errors_keeps_its_inputs():
-    model, scales, *_ = lib.build_flow_composite(lib.load_model("fast"), takes_neighbors=False)
+    model, scales, *_ = build_flow_composite(load_model("fast"), takes_neighbors=False)
     features = Segmenter(model, scales).features
     assert torch.equal(features(FRAME, 8, flow=FLOW, neighbors=NEIGHBORS), features(FRAME, 8, flow=FLOW))
 
@@ -232,8 +236,8 @@ def test_training_augments_the_neighbors_with_the_frame(davis, monkeypatch, is_d
         monkeypatch.setattr(augmentation, name, 0)
     root = davis.parents[3]
     dataset = DAVISDataset(root, "split.txt") if is_davis else FolderDataset(root / "DAVIS", flow_paths=())
-    model, scales, *_ = lib.load_model("fast_flow")
-    lib.add_flow(dataset, lib.choose_flow_settings(model))
+    model, scales, *_ = load_model("fast_flow")
+    add_flow(dataset, choose_flow_settings(model))
     recipe = Recipe(batch_size=1, quarter_turns=True)
     crops = FusionCrops(dataset.subset([1]), recipe, model=model, scales=scales, still_images=())
     assert sum(crops[idx]["descriptors"][:N_WARPING_DESCRIPTORS].any() for idx in range(6)) >= 3

@@ -22,8 +22,8 @@ from lib.pipeline.preprocessing.contrast import VideoContrast
 from lib.pipeline.preprocessing.scaling import scale_image
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
-from lib.training import Recipe, RunSettings
 from lib.training.crops import ContourCrops, training_batches
+from lib.training.recipe import Recipe, RunSettings
 from scenes import make_scene, write_scenes
 from ssn_superpixels import Segmenter, Tracker, superpixels
 

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-import lib
 import propagate_masks
 from helpers import fails_with, write_frames, write_video
+from lib.files.videos import open_video
 from lib.runtime.errors import InputError
 from lib.video.annotation import mask_files
 from scenes import make_two_disks
@@ -38,7 +38,7 @@ def test_the_masks_the_overlay_and_the_log(caplog):
     assert masks.max() == 2
     assert np.mean((masks > 0) == np.isin(TRUTH, [1, 2])) > 0.98
     assert Image.open("out/masks/00000.png").mode == "P"
-    assert len(lib.open_video(Path("out/overlay.mp4"))) == 4
+    assert len(open_video(Path("out/overlay.mp4"))) == 4
     for label in (1, 2):
         assert f"object {label}: frames 00000 to 00003" in caplog.text
 
@@ -96,7 +96,7 @@ def test_wrong_options_are_named(options, named, capsys):
 def test_the_table_describes_the_masks(source):
     write_video(av, Path("clip.mp4"), FRAMES, shape=FRAMES.shape[1:3])
     Image.fromarray(np.uint8(50 * TRUTH[0])).save("00000.png")
-    masks, times = run("clip.mp4", source), lib.open_video(Path("clip.mp4")).times
+    masks, times = run("clip.mp4", source), open_video(Path("clip.mp4")).times
     with Path("propagated/objects.csv").open(encoding="utf-8-sig") as file:
         rows = [{name: float(value) for name, value in row.items()} for row in csv.DictReader(file)]
     expected = []

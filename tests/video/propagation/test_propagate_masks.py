@@ -8,10 +8,12 @@ import pytest
 from PIL import Image
 from skimage.data import astronaut
 
-import lib
 import propagate_masks
 from helpers import fails_with, write_frames, write_video
+from lib.checkpoints.weights import read_checkpoint, save_checkpoint
+from lib.files.videos import open_video
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
+from lib.segmenter import Segmenter
 from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, default_flow
 from mask_formats import FOLDER, FORMATS as WRITERS
@@ -54,7 +56,7 @@ def test_masks_keep_their_values_and_palette(mode):
     written = Image.open("out/masks/1.png")
     assert written.mode == Image.open("masks/1.png").mode
     np.testing.assert_array_equal(written.convert("RGB"), given.convert("RGB"))
-    assert len(lib.open_video(Path("out/overlay.mp4"))) == 3
+    assert len(open_video(Path("out/overlay.mp4"))) == 3
 
 
 def test_a_video_file_takes_a_single_mask():
@@ -129,8 +131,8 @@ def boxes(tmp_path_factory):
             )
     file = tmp_path_factory.mktemp("video1") / "boxes_02.mp4"
     write_video(av, file, frames)
-    segmenter = lib.Segmenter.from_checkpoint("fast_flow")
-    return file, LinkedVideo(segmenter, lib.open_video(file), FrameFiles(), default_flow(segmenter)), masks
+    segmenter = Segmenter.from_checkpoint("fast_flow")
+    return file, LinkedVideo(segmenter, open_video(file), FrameFiles(), default_flow(segmenter)), masks
 
 
 @pytest.mark.slow
@@ -213,9 +215,9 @@ def test_a_single_shot_carries_masks_across_a_shot_change(caplog):
 @pytest.mark.slow
 def test_the_propagation_weights_are_used(capsys):
     Image.fromarray(MASKS[0]).save("masks/0.png")
-    checkpoint = lib.read_checkpoint(PROPAGATION_WEIGHTS)
+    checkpoint = read_checkpoint(PROPAGATION_WEIGHTS)
     weights = {name: -value for name, value in checkpoint["weights"].items()}
-    lib.save_checkpoint({**checkpoint, "weights": weights}, Path("other.pth"))
+    save_checkpoint({**checkpoint, "weights": weights}, Path("other.pth"))
     assert (run([*ARGV, "--propagation_weights=other.pth"]) != run()).any()
     assert "missing.pth" in fails_with(
         propagate_masks.main, [*ARGV, "--propagation_weights=missing.pth"], capsys
@@ -279,7 +281,7 @@ def test_labels_that_would_look_black_get_a_palette():
     ],
 )
 def test_errors_come_before_any_network_runs(name, mask, options, message, capsys, monkeypatch):
-    monkeypatch.setattr(lib.Segmenter, "encode", None)
+    monkeypatch.setattr(Segmenter, "encode", None)
     Image.fromarray(MASKS[0]).save("masks/0.png")
     Image.fromarray(mask).save(f"masks/{name}")
     assert message in fails_with(propagate_masks.main, ["clip", "--out_dir=out", *options], capsys)

@@ -6,12 +6,14 @@ import torch
 from scipy.spatial.distance import cdist
 from skimage.data import astronaut, coffee
 
-import lib
 from benchmarks.benchmark_identities import MAX_STRAY, draw_clip
+from lib.checkpoints.weights import add_contours, load_model
 from lib.networks.detector import ContourNetwork
+from lib.training.build_models import build_adapted_model
 from lib.video.linking import LinkedVideo, default_flow
 from lib.video.propagation.masks import measure_labels
 from lib.video.propagation.memory import Memory
+from lib.video.propagation.propagator import load_propagator
 from lib.video.propagation.region_tensors import Links, Regions, to_tensor
 from lib.video.regions import count_embedding
 from lib.video.sources import accept_channels, accept_video
@@ -128,18 +130,18 @@ def test_one_step_carries_labels_along_the_links():
         to_tensor(measure_labels(*each, 3).toarray()) for each in zip(linked, labels, strict=True)
     )
     references = Memory([(previous, given)], torch.arange(3) == 0).references()
-    found = lib.load_propagator()(frame, previous, Links.between(*linked), given, references)[-1]
+    found = load_propagator()(frame, previous, Links.between(*linked), given, references)[-1]
     is_object = truth[:, 0] < 0.5
     assert (found[:, 1:].argmax(dim=1) == truth[:, 1:].argmax(dim=1))[is_object].float().mean() > 0.8
 
 
 def make_segmenter(kind):
-    loaded = lib.load_model("fast")
+    loaded = load_model("fast")
     torch.manual_seed(0)
     if kind == "adapted":
-        loaded = lib.build_adapted_model(loaded)
+        loaded = build_adapted_model(loaded)
     elif kind == "another detector":
-        loaded = lib.add_contours(loaded, ContourNetwork())
+        loaded = add_contours(loaded, ContourNetwork())
     else:
         return Segmenter.from_checkpoint(kind)
     return Segmenter(loaded.model.eval(), loaded.scales, merging=loaded.merging)

@@ -2,10 +2,11 @@
 
 from types import SimpleNamespace
 
-import lib
-from lib.training.propagation.sweeps import validate
+from lib.datasets.davis import DAVISDataset
+from lib.training.propagation.examples import build_examples
+from lib.training.propagation.sweeps import train_propagator, validate
 from lib.training.scenes.propagation_clips import ClipGenerator
-from lib.video.propagation.propagator import Propagator
+from lib.video.propagation.propagator import Propagator, load_propagator
 from scenes import move_disks
 
 
@@ -13,9 +14,9 @@ def test_training_raises_the_iou_on_one_fixed_clip(monkeypatch, davis_root, tmp_
     frames, labels = move_disks([[(row, 20 + 3 * idx) for idx in range(5)] for row in (18, 46)], (64, 64))
     clip = SimpleNamespace(frames=frames, labels=labels, n_static=0)
     monkeypatch.setattr(ClipGenerator, "make_clip", lambda self: clip)
-    dataset = lib.DAVISDataset(davis_root, davis_root / "both.txt")
-    examples = lib.build_examples(dataset, dataset, 1, "training")
+    dataset = DAVISDataset(davis_root, davis_root / "both.txt")
+    examples = build_examples(dataset, dataset, 1, "training")
 
-    lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=24, seed=0)
-    trained = lib.load_propagator(tmp_path / "model.pth")
+    train_propagator(examples, examples, tmp_path / "model.pth", n_steps=24, seed=0)
+    trained = load_propagator(tmp_path / "model.pth")
     assert validate(trained, examples) > validate(Propagator(), examples)

@@ -11,14 +11,18 @@ import numpy as np
 import pytest
 import torch
 
-import lib
 import train_propagation
 from gradients import check_streams
 from helpers import fails_with, write_davis_splits
+from lib.datasets.bsds import BSDSDataset
+from lib.datasets.davis import DAVISDataset
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.propagation import sweeps
+from lib.training.propagation.examples import build_examples
+from lib.training.propagation.sweeps import train_propagator
 from lib.training.run_folder import read_log
 from lib.training.scenes import propagation_clips
+from lib.video.propagation.propagator import load_propagator
 from scenes import make_clip
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
@@ -40,7 +44,7 @@ def test_the_trained_network_propagates_a_mask(argv, caplog, capsys):
     with caplog.at_level(logging.INFO):
         weights = train_propagation.main([*argv, "--n_clips=2", "--train_iter=6"])
     assert 0 < float(re.search(r"step 6 of 6: .* validation J ([\d.]+)", caplog.text)[1]) <= 1
-    assert lib.load_propagator(weights).output.weight.any()  # It starts at 0.
+    assert load_propagator(weights).output.weight.any()  # It starts at 0.
 
     frames, masks = make_clip(3)
     graph = VideoGraph(Segmenter.from_checkpoint(), frames, propagation_weights=weights)
@@ -50,16 +54,16 @@ def test_the_trained_network_propagates_a_mask(argv, caplog, capsys):
 
 @pytest.fixture
 def examples(argv, tmp_path, bsds_root):
-    datasets = lib.DAVISDataset(tmp_path, "train"), lib.BSDSDataset(bsds_root, "train")
-    return lib.build_examples(*datasets, 3, "training")
+    datasets = DAVISDataset(tmp_path, "train"), BSDSDataset(bsds_root, "train")
+    return build_examples(*datasets, 3, "training")
 
 
 @pytest.mark.slow
 def test_short_runs_work_and_improve_on_their_clip(examples, tmp_path):
     scores = []
     for n_steps in (1, 61):
-        lib.train_propagator(examples, examples, tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
-        scores.append(sweeps.validate(lib.load_propagator(tmp_path / f"{n_steps}.pth"), examples))
+        train_propagator(examples, examples, tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
+        scores.append(sweeps.validate(load_propagator(tmp_path / f"{n_steps}.pth"), examples))
     assert scores[1] > scores[0] + 0.015
 
 
@@ -67,7 +71,7 @@ def test_short_runs_work_and_improve_on_their_clip(examples, tmp_path):
 def test_each_loss_term_reaches_the_network(examples, monkeypatch, tmp_path):
     check = Mock(side_effect=check_streams)
     monkeypatch.setattr(sweeps, "train_on_streams", check)
-    lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=1, seed=0)
+    train_propagator(examples, examples, tmp_path / "model.pth", n_steps=1, seed=0)
     check.assert_called_once()
 
 
@@ -83,8 +87,8 @@ def test_a_signal_leaves_the_log_and_the_best_checkpoint(examples, monkeypatch, 
 
     monkeypatch.setattr(sweeps, "validate", validate)
     with stop_flag.set_by_signals(), pytest.raises(Stop):
-        lib.train_propagator(examples, examples, tmp_path / "model.pth", n_steps=5, seed=0)
-    assert torch.equal(lib.load_propagator(tmp_path / "model.pth").output.weight, outputs[1])
+        train_propagator(examples, examples, tmp_path / "model.pth", n_steps=5, seed=0)
+    assert torch.equal(load_propagator(tmp_path / "model.pth").output.weight, outputs[1])
     log = read_log(tmp_path / "model.jsonl")
     assert [line["score"] for line in log] == scores
     assert log[0].keys() == {"step", "score", "loss", "iou", "cross_entropy", "strays", "outlines"}
@@ -100,7 +104,7 @@ def make_scene(argv, tmp_path, bsds_root, monkeypatch):
             p_plain=1, p_plain_crowd=1, p_pan=0, p_video_sprite=1, **scenes
         )
         monkeypatch.setattr(propagation_clips, "SETTINGS", replace(plain, **settings))
-        datasets = lib.DAVISDataset(tmp_path, "train"), lib.BSDSDataset(bsds_root, "train")
+        datasets = DAVISDataset(tmp_path, "train"), BSDSDataset(bsds_root, "train")
         return np.stack(propagation_clips.ClipGenerator(*datasets, seed=0).make_clip().labels)
 
     return make
@@ -121,14 +125,14 @@ def test_an_occluded_object_reappears(make_scene):
 
 
 def test_clips_keep_the_object_labels_and_repeat_for_a_seed(argv, tmp_path, bsds_root):
-    datasets = lib.DAVISDataset(tmp_path, "train"), lib.BSDSDataset(bsds_root, "train")
+    datasets = DAVISDataset(tmp_path, "train"), BSDSDataset(bsds_root, "train")
     clips = [propagation_clips.ClipGenerator(*datasets, seed).make_clip() for seed in (0, 0, 2, 3, 5, 6)]
     np.testing.assert_array_equal(clips[0].frames, clips[1].frames)
     assert any({1, 2} <= set(np.unique(clip.labels)) for clip in clips if not clip.n_static)
 
 
 def test_the_given_weights_are_used(tmp_path):
-    weights = lib.load_propagator().state_dict()
+    weights = load_propagator().state_dict()
     weights["output.weight"] = -weights["output.weight"]
     torch.save({"weights": weights}, tmp_path / "contrary.pth")
     frames, masks = make_clip(3)
@@ -137,10 +141,10 @@ def test_the_given_weights_are_used(tmp_path):
 
 
 def test_weights_without_the_inputs_of_the_last_sighting_propagate(tmp_path):
-    weights = lib.load_propagator().state_dict()
+    weights = load_propagator().state_dict()
     stored = weights["encoder.0.weight"] = weights["encoder.0.weight"][:, :39]  # as in version 1.17.0
     torch.save({"weights": weights}, tmp_path / "old.pth")
-    loaded = lib.load_propagator(tmp_path / "old.pth").encoder[0].weight
+    loaded = load_propagator(tmp_path / "old.pth").encoder[0].weight
     assert torch.equal(loaded[:, :39], stored)
     assert not loaded[:, 39:].any()
     frames, masks = make_clip(3)
