@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-METHOD_FILES = "model.py", "lib/*.py", "lib/*processing/*.py", "lib/pipeline/encoding/*.py"
+METHOD_FILES = "model.py", "lib/*.py", "lib/networks/inputs.py", "lib/pipeline/**/*.py"
 
 NONSTANDARD = (
     r"photos?|calm|contours|shares? of|further channels|sees|people (?:drew|who)|true labels|shipped"

@@ -21,7 +21,7 @@ from skimage.draw import ellipse, polygon
 
 from lib.files.ground_truth.stored_labels import Shape, StoredLabels
 from lib.files.reading import named_errors
-from lib.files.text import decode, read_lines
+from lib.files.text import read_json, read_lines, read_text
 from lib.pipeline.regions.connectivity import measure_boundaries
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
@@ -137,30 +137,17 @@ def read_annotations(file: Path, *, is_truth: bool = False) -> list[DrawnImage]:
     with named_errors(file, "annotation file"):
         if file.suffix.lower() == ".txt":
             return [*_read_yolo(file)]
-        content, readings, errors = file.read_bytes(), [], []
-        for text in decode(content).values():
-            try:
-                readings.append(_read_text(file, content, text, is_truth=is_truth))
-            except json.JSONDecodeError as error:
-                errors.append(error)
-        if not readings:
-            raise errors[0]
-    # Bytes are usually valid in several code pages. Each image therefore gets its name in all of them, and
-    # the image files decide which one is right.
-    found = []
-    for versions in zip(*readings, strict=True):
-        paths = dict.fromkeys(path for version in versions for path in version.images)
-        found.append(replace(versions[0], images=tuple(paths)))
-    return found
+        if file.suffix.lower() == ".xml":
+            text = read_text(file)
+            images = list(_read_cvat(file, ElementTree.fromstring(text)))
+        else:
+            content = read_json(file)
+            text, images = json.dumps(content), list(_read_json(file, content))
+        return _keep_usable_shapes(images, text, is_truth=is_truth)
 
 
-def _read_text(file: Path, content: bytes, text: str, *, is_truth: bool) -> list[DrawnImage]:
-    """Read a JSON or XML file, given its bytes and one reading of them."""
-    # An XML file states its own encoding, which is wrong if PowerShell converted the file to UTF-16.
-    if file.suffix.lower() == ".xml":
-        images = _read_cvat(file, ElementTree.fromstring(content if content[:1] == b"<" else text))
-    else:
-        images = _read_json(file, json.loads(text))
+def _keep_usable_shapes(images: list[DrawnImage], text: str, *, is_truth: bool) -> list[DrawnImage]:
+    """Drop the shapes without an area or a category from the images of a file, whose content is `text`."""
     # The list of categories keeps this name even after all superpixels are annotated.
     has_superpixels = re.search(f'[">]{SUPERPIXEL}["<]', text) is not None
     found: list[DrawnImage] = []

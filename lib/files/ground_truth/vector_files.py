@@ -17,7 +17,7 @@ from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, import_rasterio, rea
 from lib.files.ground_truth.stored_labels import Shape, StoredLabels
 from lib.files.images import read_place
 from lib.files.reading import named_errors
-from lib.files.text import read_text
+from lib.files.text import read_json
 from lib.runtime.errors import need
 from lib.runtime.notices import log_once
 
@@ -125,14 +125,16 @@ def _parse(value: Any) -> Any:
     return value
 
 
-def _to_geojson(file: Path) -> Path | bytes:
+def _to_geojson(file: Path) -> bytes:
     """Return a source that GDAL can read. QuPath may export a plain list, and may nest its objects."""
-    text = read_text(file).lstrip()
-    if not text.startswith("[") and '"childObjects"' not in text:
-        return file if text.encode() == file.read_bytes() else text.encode()
-    content = json.loads(text)
-    features = _flatten(content if isinstance(content, list) else content.get("features", [content]))
-    return json.dumps({"type": "FeatureCollection", "features": list(features)}).encode()
+    content = read_json(file)
+    if isinstance(content, list):
+        content = {"type": "FeatureCollection", "features": content}
+    elif content.get("type") == "Feature":
+        content = {"type": "FeatureCollection", "features": [content], "crs": content.get("crs")}
+    if "features" in content:
+        content["features"] = list(_flatten(content["features"]))
+    return json.dumps(content).encode()
 
 
 def _flatten(features: list[Any]) -> Iterator[Any]:
