@@ -12,8 +12,8 @@ from PIL import Image
 from scipy.ndimage import gaussian_filter
 from skimage import data
 
+from lib.checkpoints.composite_1_8.rank_descriptors import describe_ranks
 from lib.cli import REPO_ROOT
-from lib.legacy_stages.rank_descriptors import describe_ranks
 from lib.metrics import score_label_maps
 from lib.optflow.archive import FlowArchive
 from lib.pipeline.encoding.motion import describe_flow
@@ -57,7 +57,7 @@ def read_rider():
     return frame, (estimate_flow(frame, following), estimate_flow(frame, previous)), horse
 
 
-@pytest.mark.parametrize(("name", "expected"), [("fast", [0.892, 0.381]), ("contour", [0.898, 0.371])])
+@pytest.mark.parametrize(("name", "expected"), [("fast", [0.892, 0.381]), ("base", [0, 0])])
 def test_real_image(name, expected):
     found = score(load(name)(data.coffee(), 200), ["explained_variation", "compactness"])
     assert found == pytest.approx(expected, abs=TOLERANCE)
@@ -71,9 +71,7 @@ def test_depth_scene(with_depth, expected):
     assert score(regions, ["asa", "compactness"], layers) == pytest.approx(expected, abs=TOLERANCE)
 
 
-@pytest.mark.parametrize(
-    ("name", "expected"), [("fast_flow", [0.908, 0.369]), ("flow", [0.884, 0.333]), ("fast", [0.885, 0.383])]
-)
+@pytest.mark.parametrize(("name", "expected"), [("fast_flow", [0.908, 0.369]), ("fast", [0.885, 0.383])])
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
     found = score(load(name)(frame, 100, flow=flow), ["mean_iou_foreground", "compactness"], horse)
@@ -87,22 +85,20 @@ def test_the_neighbors_sharpen_the_horse_of_the_demo_clip():
     assert score(regions, ["mean_iou_foreground"], horse)[0] > 0.92
 
 
-@pytest.mark.parametrize(("name", "limit"), [("fast_flow", 1), ("flow", 3)])
-def test_the_learned_boundary_map_outlines_the_horse_and_is_limited(name, limit):
+def test_the_learned_boundary_map_outlines_the_horse_and_is_limited():
     frame, flow, horse = read_rider()
-    segmenter = load(name)
+    segmenter = load("fast_flow")
     maps = segmenter.encode(segmenter.prepare(frame, flow=flow), 100)
     blurred = gaussian_filter(horse.astype(float), 3)[:: maps.factor, :: maps.factor]
     is_near = abs(blurred - 0.5) < 0.3
     assert maps.extra_contours[is_near].mean() > 10 * maps.extra_contours[~is_near].mean()
-    assert maps.extra_contours.max() == limit
+    assert maps.extra_contours.max() == 1
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["fast_flow", "flow"])
-def test_flow_leaves_few_tiny_superpixels_and_helps_clicks(name):
+def test_flow_leaves_few_tiny_superpixels_and_helps_clicks():
     frame, flow, horse = read_rider()
-    regions = load(name)(frame, 100, flow=flow)
+    regions = load("fast_flow")(frame, 100, flow=flow)
     assert score(regions, ["tiny_fraction"])[0] < 0.15
     mask = regions.select([(125, 180), (85, 245), (125, 115)])
     assert (mask & horse).sum() / (mask | horse).sum() > 0.8

@@ -10,6 +10,7 @@ from hypothesis import given, settings, strategies as st
 from skimage.data import astronaut
 from skimage.measure import label
 
+from built_models import weights_of
 from ssn_superpixels import Segmenter
 
 IMAGE = astronaut()
@@ -50,15 +51,16 @@ def test_a_shuffled_batch_gives_each_image_the_same_superpixels(order, height, w
     ("model", "name"),
     [
         ("fast", None),
-        ("contour", None),
+        ("base_with_detector", None),
         ("fast", "extra"),
         ("fast_flow", "flow"),
-        ("small_composite", "flow"),
-        ("flow", "flow"),
+        ("composite", "flow"),
+        ("gated_flow", "flow"),
+        ("gated_depth", "extra"),
     ],
 )
 def test_a_batch_equals_its_images_one_by_one(model, name):
-    segmenter, images = load(model), make_batch(47, 62)[[0, 2, 3, 4, 5]]
+    segmenter, images = load(weights_of(model)), make_batch(47, 62)[[0, 2, 3, 4, 5]]
     channels = torch.zeros(5, 2, 47, 62)
     for idx in (0, 2, 4):  # The channels of the other images hold no information.
         channels[idx, :, 9 + idx : 30, 20 : 35 + idx] = 3

@@ -33,7 +33,7 @@ def draw_frames(time):
 PREVIOUS, IMAGES, FOLLOWING = map(draw_frames, (-1, 0, 1))
 INPUTS = {
     "fast_flow": {"neighbors": (PREVIOUS, FOLLOWING)},
-    "small_composite": {"flow": FLOW},
+    "composite": {"flow": FLOW},
     "adapted": {},
     "adapted_flow": {"flow": FLOW},
     "depth": {"extra": DEPTH},
@@ -51,7 +51,7 @@ def build(name):
     if name == "depth":
         return build_channel_composite(load_model("fast"), 1)
     if name == "raw_depth":
-        loaded = build_channel_composite(load_model("small"), 1)
+        loaded = build_channel_composite(load_model("base"), 1)
         return loaded._replace(scales=loaded.scales._replace(extra_mean=[2.8], extra_std=[0.4]))
     return load_model(name)
 
@@ -121,7 +121,7 @@ def test_a_saved_flow_layer_can_start_a_training_run(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "argument"),
-    [("fast_flow", "flow"), ("small_composite", "flow"), ("adapted_flow", "flow"), ("depth", "extra")],
+    [("fast_flow", "flow"), ("composite", "flow"), ("adapted_flow", "flow"), ("depth", "extra")],
 )
 def test_an_image_without_information_in_its_channels_gets_the_rgb_result(name, argument):
     loaded, mixed = build(name), (FLOW if argument == "flow" else DEPTH).clone()
@@ -177,7 +177,7 @@ def test_the_flow_layer_compiles():
         ("fast_flow", {"neighbors": (PREVIOUS[..., :40], None)}, "`neighbors` .* got .*49, 40"),
         ("fast_flow", {"flow": FLOW[0]}, "`flow` .* 4 dimensions"),
         ("fast_flow", {"flow": FLOW[:, :1]}, r"`flow` must hold \(dx, dy\)"),
-        ("small_composite", {"flow": FLOW * DEPTH}, "`flow` has holes"),
+        ("composite", {"flow": FLOW * DEPTH}, "`flow` has holes"),
         ("fast", {"flow": FLOW}, "`flow` needs a flow model"),
         ("depth", {}, r"`extra` must be a tensor \(2, 1, 49, 70\)"),
         ("depth", {"extra": FLOW}, r"`extra` must be a tensor \(2, 1, 49, 70\)"),

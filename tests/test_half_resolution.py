@@ -50,7 +50,7 @@ def test_checkpoints_state_their_resolution():
     unused = {name: getattr(HALF_RESOLUTION, name) for name in ("thin_width", *IGNORED_SETTINGS)}
     assert load_model("fast").model.pipeline._replace(**unused) == HALF_RESOLUTION
     assert load_model("fast_flow").model.pipeline.downsampling == 2
-    assert load_model("contour").model.pipeline == PipelineSettings()
+    assert load_model("base").model.pipeline == PipelineSettings()
 
 
 def test_one_level_needs_no_graph_at_full_size(segmenter):

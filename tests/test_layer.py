@@ -12,6 +12,7 @@ from scipy.ndimage import gaussian_filter
 from skimage.data import chelsea
 from torch.utils._pytree import tree_leaves, tree_map
 
+from built_models import weights_of
 from helpers import NEEDS_FULL_GRAPH
 from lib.checkpoints.weights import read_checkpoint
 from lib.files.images import accept_image
@@ -65,7 +66,7 @@ def test_a_downstream_loss_improves_the_superpixels_of_the_segmenter(layer, tmp_
     assert errors[1] < 0.6 * errors[0], errors
 
 
-@pytest.mark.parametrize("name", ["fast", "small"])
+@pytest.mark.parametrize("name", ["fast", "base"])
 def test_the_layer_clusters_like_a_segmenter_without_merging(name):
     segmenter = Segmenter.from_checkpoint(name)
     segmenter.model.sample_step = 1
@@ -138,7 +139,7 @@ def test_the_layer_compiles_to_one_graph(layer):
 
 def test_models_that_the_layer_cannot_take_are_rejected_with_the_reason():
     for loaded, reason in [
-        (load_model("flow"), "1.8 or 1.9 cannot.*use fast_flow"),
+        (load_model(weights_of("gated_flow")), "1.8 or 1.9 still segments.*start from fast_flow"),
         (load_model("none"), "no network"),
     ]:
         with pytest.raises(InputError, match=reason):

@@ -43,7 +43,7 @@ class Adapter(nn.Module):
         return self.conv(x) + self.branch(x)
 
 
-@pytest.fixture(params=["sequential", "fast", "small"])
+@pytest.fixture(params=["sequential", "fast", "base"])
 def build(request):
     def build_network():
         if request.param != "sequential":

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from skimage.data import coffee
 
+from built_models import weights_of
 from lib.pipeline import plan
 from lib.pipeline.merging.doubling import Doubling
 from lib.pipeline.preprocessing.image import Picture
@@ -39,10 +40,11 @@ def test_given_fine_factor_is_not_scaled(quarter):
 
 
 @pytest.mark.parametrize(
-    ("name", "reduce", "is_adapted"), [("fast", 4, True), ("fast", 2, False), ("contour", 4, False)]
+    ("name", "reduce", "is_adapted"),
+    [("fast", 4, True), ("fast", 2, False), ("base_with_detector", 4, False)],
 )
 def test_only_a_lower_resolution_than_usual_changes_the_settings(name, reduce, is_adapted, monkeypatch):
-    segmenter = Segmenter.from_checkpoint(name, reduce=reduce)
+    segmenter = Segmenter.from_checkpoint(weights_of(name), reduce=reduce)
     labels = segmenter(IMAGE, 30).labels
     monkeypatch.setattr(plan, "LOW_RESOLUTION", plan.LOW_RESOLUTION._replace(n_refinement_rounds=0))
     assert (segmenter(IMAGE, 30).labels != labels).any() == is_adapted

@@ -49,7 +49,7 @@ from ssn_superpixels import Segmenter, load_model, shipped_weights, superpixels
 
 loaded = set(sys.modules)
 labels = superpixels(np.load("image.npy"), 12)
-kinds = [load_model(shipped_weights(name)).kind for name in ("base", "small", "composite")]
+kinds = [load_model(shipped_weights(name)).kind for name in ("base", "base", "composite")]
 for module in pkgutil.walk_packages(ssn_superpixels.__path__, "ssn_superpixels."):
     __import__(module.name)
 unwanted = [name for name in ("lib", "model") if name in sys.modules]
@@ -157,7 +157,7 @@ def test_an_editable_installation_follows_edits_next_to_modules_of_the_user(edit
 @pytest.mark.parametrize("installation", ["site", "editable"])
 def test_an_installation_unpickles_a_segmenter_of_the_clone(installation, request, tmp_path):
     """A worker of a cluster has the package, but not the import path of the program."""
-    segmenter = ssn_superpixels.Segmenter.from_checkpoint(ssn_superpixels.shipped_weights("small"))
+    segmenter = ssn_superpixels.Segmenter.from_checkpoint(ssn_superpixels.shipped_weights("base"))
     (tmp_path / "task.pickle").write_bytes(pickle.dumps((segmenter, make_quadrants()[0])))
     program = """
 import pathlib, pickle
@@ -252,12 +252,6 @@ def test_a_faulty_network_file_stops_no_other_model(site, tmp_path):
     assert "warning: lib/networks/broken.py cannot be imported (SyntaxError" in " ".join(lines)
 
 
-def test_a_segmenter_that_version_1_11_pickled_works():
-    segmenter = ssn_superpixels.Segmenter.from_checkpoint()
-    del segmenter.merge_cost, segmenter.model.initial_pipeline
-    assert pickle.loads(pickle.dumps(segmenter))(make_quadrants()[0], 12).n_measured == 12
-
-
 def test_the_bytecode_of_an_unchanged_file_is_not_used(tmp_path):
     """Tools such as `compileall` write bytecode that imports the short names."""
     shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib", ignore=shutil.ignore_patterns("__pycache__"))
@@ -278,7 +272,7 @@ import lib, torch
 import numpy as np
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
-segmenter = torch.hub.load({str(REPO_ROOT)!r}, "ssn", source="local", weights="small", n_iter=3)
+segmenter = torch.hub.load({str(REPO_ROOT)!r}, "ssn", source="local", weights="base", n_iter=3)
 import model.net
 image = np.arange(1860, dtype=np.uint8).reshape(20, 31, 3)
 with ProcessPoolExecutor(1, get_context("spawn")) as pool:

@@ -13,8 +13,9 @@ from skimage.measure import label
 from torch.backends import cudnn
 
 import lib.segmenter
+from built_models import weights_of
 from helpers import full_disk, make_quadrants
-from lib.checkpoints.weights import read_checkpoint, save_checkpoint, shipped_weights
+from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.networks.inputs import InputScales
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
@@ -64,7 +65,7 @@ def test_copies_segment_alike(copied):
 @pytest.mark.usefixtures("real_loading")
 def test_results_do_not_depend_on_what_the_caller_allows():
     def segment():
-        segmenter = Segmenter.from_checkpoint(shipped_weights("contour"))
+        segmenter = Segmenter.from_checkpoint(weights_of("base_with_detector"))
         return segmenter(IMAGE_RGB, 24, with_features=True)
 
     expected = segment()

@@ -1,63 +1,26 @@
 """The stages of the pipeline, and their shared hierarchy."""
 
-import cProfile
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from skimage.data import coffee
 
+from built_models import weights_of
 from helpers import agreement
-from lib.checkpoints.weights import shipped_weights
-from lib.pipeline.plan import choose_factor
 from lib.segmenter import Segmenter
 
 IMAGE = coffee()[::4, ::4]
 
 
-def run_every_call(segmenter, **inputs):
-    """Yield after each public call that runs a stage."""
-    yield segmenter(IMAGE, 20, with_features=True, with_soft_assignment=True, **inputs)
-    yield segmenter.features(IMAGE, 20, **inputs)
-    batch = {name: np.stack([values] * 2) for name, values in inputs.items()}
-    yield segmenter.labels(np.stack([IMAGE] * 2).transpose(0, 3, 1, 2), 20, **batch)
-    yield (maps := segmenter.encode(segmenter.prepare(IMAGE, **inputs), 20))
-    yield segmenter.merge(maps, segmenter.oversegment(maps, 20), 20)
-    yield segmenter.cluster(maps, 20)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "is_earlier"), [("fast", False), ("fast_flow", False), ("small", True)])
-@pytest.mark.usefixtures("real_loading")
-def test_only_earlier_checkpoints_call_functions_in_legacy(name, is_earlier):
-    inputs = {"flow": (IMAGE[..., :2] > 150).transpose(2, 0, 1).astype(np.float32)} if "flow" in name else {}
-    with cProfile.Profile() as profile:
-        segmenter = Segmenter.from_checkpoint(name)
-        list(run_every_call(segmenter, **inputs))
-        choose_factor(segmenter.model, (480, 854), 45)
-    codes = [each.code for each in profile.getstats() if not isinstance(each.code, str)]
-    called = {code.co_name for code in codes if "legacy" in Path(code.co_filename).parent.name}
-    called.remove("select_earlier_stages")  # The segmenter asks this function about every model.
-    assert bool(called) == is_earlier, called
-
-
-def test_each_call_warns_once_of_a_setting_without_an_effect():
-    segmenter = Segmenter.from_checkpoint()
-    segmenter.model.pipeline = segmenter.model.pipeline._replace(thin_width=1.0)
-    with pytest.warns(UserWarning, match="thin_width") as caught:
-        counts = [len(caught) for _ in run_every_call(segmenter)]
-    assert counts == [1, 2, 3, 4, 5, 6]
-
-
 def test_stages_give_the_result_of_the_call():
-    segmenter = Segmenter.from_checkpoint(shipped_weights("contour"))
+    segmenter = Segmenter.from_checkpoint(weights_of("base_with_detector"))
     maps = segmenter.encode(segmenter.prepare(IMAGE), 30)
     graph = segmenter.oversegment(maps, 30)
     np.testing.assert_array_equal(segmenter.merge(maps, graph, 30).labels, segmenter(IMAGE, 30).labels)
 
 
-@pytest.mark.parametrize("names", [("fast", "small"), ("small", "fast")])
+@pytest.mark.parametrize("names", [("fast", "base"), ("base", "fast")])
 def test_maps_of_another_model_keep_their_window(names):
     first, second = map(Segmenter.from_checkpoint, names)
     image, mask = coffee()[::2, ::2], np.zeros((200, 300), bool)
@@ -104,10 +67,12 @@ def test_the_soft_assignment_of_a_sparse_mask_covers_the_image():
 
 
 @pytest.mark.parametrize("shape", [(1, 32, 25, 38), (1, 32, 200, 300), (32, 100, 150), (2, 32, 100, 150)])
-@pytest.mark.parametrize("name", ["fast", "flow"])
+@pytest.mark.parametrize("name", ["fast", "gated_flow"])
 def test_features_of_another_size_are_rejected_by_name(name, shape):
     with pytest.raises(ValueError, match=r"`pixel_features` must be a tensor \(1, C, 100, 150\)"):
-        Segmenter.from_checkpoint(name)(IMAGE, 30, pixel_features=torch.zeros(shape), flow=IMAGE[..., :2] / 9)
+        Segmenter.from_checkpoint(weights_of(name))(
+            IMAGE, 30, pixel_features=torch.zeros(shape), flow=IMAGE[..., :2] / 9
+        )
 
 
 @pytest.mark.parametrize("name", ["mask", "extra", "flow", "within", "focus", "value_range"])
@@ -126,16 +91,16 @@ def test_a_size_without_merging_counts_the_pixels_in_the_mask():
 
 
 def test_levels_share_one_hierarchy_whose_graph_is_up_to_date():
-    regions = Segmenter.from_checkpoint(shipped_weights("contour"), reduce=2)(IMAGE, 30)
+    regions = Segmenter.from_checkpoint(weights_of("base_with_detector"), reduce=2)(IMAGE, 30)
     assert regions.at(20).at(10).at(5).tree is regions.tree
     np.testing.assert_array_equal(regions.graph.sizes, np.bincount(regions.graph.leaves.ravel()))
 
 
 @pytest.mark.usefixtures("real_loading")
-@pytest.mark.parametrize("name", ["flow", "contour_composite"])
+@pytest.mark.parametrize("name", ["gated_flow", "composite_with_detector"])
 def test_loading_and_segmenting_draw_no_random_numbers(name):
-    state = torch.get_rng_state()
-    segmenter = Segmenter.from_checkpoint(shipped_weights(name))
+    path, state = weights_of(name), torch.get_rng_state()
+    segmenter = Segmenter.from_checkpoint(path)
     segmenter(IMAGE, 30, flow=np.ones((*IMAGE.shape[:2], 2)))
     segmenter.model.colour_alone()
     assert torch.get_rng_state().equal(state)

@@ -18,9 +18,7 @@ def test_methods_and_clicks(tmp_path, capsys):
     pytest.importorskip("cv2")
     for split in ("train", "test"):
         write_scenes(tmp_path / split, make_scenes("rgb", 1, (96, 128)))
-    rows = benchmark_adaptation.main(
-        [f"--data_root={tmp_path}", "--weights=contour", "--nspix=20", "--clicks"]
-    )
+    rows = benchmark_adaptation.main([f"--data_root={tmp_path}", "--weights=fast", "--nspix=20", "--clicks"])
     assert [row["method"] for row in rows] == ["tuned-slic", "felzenszwalb", "fast", "adapted"]
     assert [row["n_spixels"] for row in rows] == pytest.approx(4 * [20], abs=5)
     assert float(re.search(r"fast: IoU (\S+) after one click", capsys.readouterr().out)[1]) > 0.8
@@ -34,6 +32,6 @@ def test_classification_and_its_baselines_count_the_same_cells(tmp_path, capsys,
         image[cells > 0] //= 2
         Image.fromarray(image).save(tmp_path / split / "a.jpg")
         Image.fromarray(cells).save(tmp_path / split / "a.png")
-    assert benchmark_classification.main([f"--data_root={tmp_path}", "--weights=small"])["fast"] > 0.9
+    assert benchmark_classification.main([f"--data_root={tmp_path}", "--weights=base"])["fast"] > 0.9
     benchmark_unet.main([f"--data_root={tmp_path}", "--seconds=0.5", "--instances"])
     assert capsys.readouterr().out.count(f"of {cells.max()} objects") == 4

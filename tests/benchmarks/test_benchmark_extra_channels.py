@@ -46,9 +46,9 @@ def test_frames_of_a_video_are_one_sample():
 
 def test_baseline_of_a_composite_is_its_own_base_model():
     image_rgb, labels = make_quadrants()
-    methods = benchmark.list_methods(shipped_weights("small_composite"), with_flow=True, with_ablations=False)
+    methods = benchmark.list_methods(shipped_weights("composite"), with_flow=True, with_ablations=False)
     sample = benchmark.Sample("a", image_rgb, labels, (np.ones((60, 92, 2)), None))
-    expected = Segmenter.from_checkpoint(shipped_weights("small"))(image_rgb, 20).labels
+    expected = Segmenter.from_checkpoint(shipped_weights("base"))(image_rgb, 20).labels
     np.testing.assert_array_equal(methods["RGB alone"].segment(sample, 20), expected)
 
 
@@ -66,7 +66,7 @@ def test_the_objects_of_davis_2017_stay_apart(davis_root):
     assert labels == {"car": [0, 1], "dogs": [0, 1, 2]}
 
 
-@pytest.mark.parametrize("model", ["fast_flow", "small_composite"])
+@pytest.mark.parametrize("model", ["fast_flow", "composite"])
 def test_the_flow_is_that_of_inference(tmp_path, model):
     files, weights = write_frames(tmp_path / "clip", translated_frames(3, 1, 2)), shipped_weights(model)
     settings = choose_flow_settings(load_model(weights).model)
@@ -91,7 +91,7 @@ def test_the_control_trains_on_pasted_objects_without_flow(davis_root, bsds_root
 
 
 def test_fast_flow_gets_as_many_superpixels_as_the_predecessor_has_produced(davis_root):
-    theirs = Segmenter.from_checkpoint("small_composite", fine_factor=1)
+    theirs = Segmenter.from_checkpoint("composite", fine_factor=1)
     sample = next(benchmark.read_davis(davis_root, davis_root / "both.txt"))
     (row,) = benchmark_predecessor.compare(theirs, [sample], 23)
     assert row["superpixels"] == theirs(sample.image_rgb, 23, flow=sample.flow).n_measured != 23
@@ -103,5 +103,5 @@ def test_the_predecessor_gets_its_best_scales_at_the_wanted_number(monkeypatch):
         yield {"gain": gap, "superpixels": 2 * n_spixels}
 
     monkeypatch.setattr(benchmark_predecessor, "compare", compare)
-    tuned, n_requested = benchmark_predecessor.tune(shipped_weights("small_composite"), [], 50)
+    tuned, n_requested = benchmark_predecessor.tune(shipped_weights("composite"), [], 50)
     assert (tuned.scales.pos_scale, tuned.scales.extra_scale, n_requested) == (10, 1.5, 25)

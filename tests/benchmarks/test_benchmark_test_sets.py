@@ -99,7 +99,7 @@ def test_every_method_and_task_is_written_to_the_scores(tmp_path):
         save(frame, tmp_path / f"ViSal/disk/disk{idx}.png")
         if idx != 1:
             save(255 * (mask > 0), tmp_path / f"GroundTruth/disk{idx}.png")
-    options = ["--control=fast", "--predecessor=small_composite", f"--scores={tmp_path / 'scores.csv'}"]
+    options = ["--control=fast", "--predecessor=composite", f"--scores={tmp_path / 'scores.csv'}"]
     benchmark.main(["visal", str(tmp_path), *options])
     with open(tmp_path / "scores.csv") as file:
         scores = {(row["method"], row["measure"]): float(row["score"]) for row in csv.DictReader(file)}

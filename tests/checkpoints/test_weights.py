@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.optim.swa_utils import AveragedModel
 
+from built_models import weights_of
 from lib.checkpoints.weights import (
     load_model,
     read_checkpoint,
@@ -22,7 +23,7 @@ def equal_weights(model, other):
     return all(value.equal(other.state_dict()[name]) for name, value in model.state_dict().items())
 
 
-@pytest.mark.parametrize(("name", "n_mid_channels"), [("base", 64), ("small", 16), ("composite", 64)])
+@pytest.mark.parametrize(("name", "n_mid_channels"), [("base", 64), ("fast", 16), ("composite", 64)])
 def test_shipped_weights(name, n_mid_channels):
     loaded = load_model(shipped_weights(name))
     assert loaded.kind == ("composite" if name == "composite" else "base")
@@ -46,9 +47,11 @@ def test_published_state_dicts(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["fast", "fast_flow", "contour", "flow", "contour_composite"])
+@pytest.mark.parametrize(
+    "name", ["fast", "fast_flow", "base_with_detector", "gated_flow", "composite_with_detector"]
+)
 def test_other_state_dicts_are_rejected_with_advice_that_works(name, tmp_path):
-    loaded, path = load_model(name), tmp_path / "weights.pth"
+    loaded, path = load_model(weights_of(name)), tmp_path / "weights.pth"
     torch.save(loaded.model.state_dict(), path)
     with pytest.raises(InputError, match=r"bare state dict.*loaded.settings\(\)"):
         load_model(path)

@@ -1,13 +1,11 @@
 """The train, val and test folders of `--data_root`, and the mirrors of BSDS500."""
 
-import json
 import shutil
 from argparse import Namespace
 from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from PIL import Image
 
 import choose_settings
@@ -16,10 +14,8 @@ import eval_optflow_composite_model
 import train_base_model
 from helpers import fails_with, make_quadrants
 from lib.cli.datasets import open_training_sets, open_without_test_split
-from lib.datasets import splits
 from lib.datasets.base import fingerprint
 from lib.datasets.bsds import BSDSDataset
-from lib.datasets.provenance import describe_training_data
 
 SIZES = {"train": 4, "val": 2, "test": 3}
 QUICK = ["--nspix=12", "--metrics=asa", "--nworkers=0", "--device=cpu"]
@@ -134,35 +130,6 @@ def test_each_split_keeps_its_labels_and_extra_channels(layout):
         assert [dataset[idx].extra[0, 0, 0] for idx in range(len(dataset))] == markers(dataset)
     argv = ["--data_root=data", f"--labels={labels}", f"--extra={extra}", *QUICK]
     assert [row["images"] for row in eval_optflow_composite_model.main(argv)["data"]] == [3, 3]
-
-
-def test_run_of_an_earlier_version_keeps_its_images_whenever_it_is_resumed(caplog):
-    write_dataset()
-    checkpoint = {"weights": {"bias": torch.zeros(1)}, "validation_images": ["test/images/bee"]}
-    for _ in range(2):
-        torch.save(checkpoint, "last_model.pth")
-        train_set, val_set = open_training_sets(options(), Path("last_model.pth"))
-        assert (len(train_set), markers(val_set)) == (8, [8])
-        checkpoint |= describe_training_data(train_set, [])
-    assert "a new run respects the splits" in caplog.text
-
-    train_set, _ = open_training_sets(options(), None)
-    torch.save(checkpoint | describe_training_data(train_set, []), "last_model.pth")
-    assert markers(open_training_sets(options(), Path("last_model.pth"))[0]) == [1, 2, 3, 4]
-
-
-@pytest.mark.slow
-def test_evaluation_of_an_earlier_version_resumes_with_all_images(monkeypatch, caplog):
-    write_dataset()
-    argv = ["--data_root=data", "--base_model_weights=none", *QUICK]
-    with monkeypatch.context() as patch:
-        patch.setattr(splits, "PARTS", {})
-        eval_base_model.main([*argv, "--out_dir=earlier"])
-    eval_base_model.main([*argv, "--out_dir=new"])
-    assert "evaluation uses the 3 images in the test split" in caplog.text
-    for out_dir, n_images in {"earlier": 9, "new": 3}.items():
-        eval_base_model.main([*argv, f"--out_dir={out_dir}", "--resume"])
-        assert json.loads(Path(out_dir, "results.json").read_text())["summaries"][0]["images"] == n_images
 
 
 @pytest.mark.slow

@@ -85,7 +85,7 @@ def server_folder(tmp_path_factory):
     elsewhere = guard / "elsewhere.txt"
     changes = {"TMPDIR": folder, "PYTHONPATH": guard, "ELSEWHERE": elsewhere, "GRADIO_SHARE": "True"}
     changes |= {"KAGGLE_KERNEL_RUN_TYPE": "Interactive", "HTTP_PROXY": "http://127.0.0.1:1"}
-    options = f"--port={PORT}", f"--base_model_weights={shipped_weights('small')}", "--max_megapixels=0.2"
+    options = f"--port={PORT}", f"--base_model_weights={shipped_weights('base')}", "--max_megapixels=0.2"
     process = subprocess.Popen(
         [sys.executable, "demo_app.py", *options, "--device=cpu"],
         cwd=cli.REPO_ROOT,
@@ -146,7 +146,7 @@ def test_level_and_command_of_two_frames(ask, tmp_path):
     frames = [cli.REPO_ROOT / "demo/clip" / name for name in ("00000.jpg", "00001.jpg")]
     (tmp_path / "second").mkdir()  # The command expects a second file of the same name here.
     names = "-a.jpg", "second/-a.jpg", "own.pth"
-    uploads = zip((*frames, shipped_weights("small_composite")), names, strict=True)
+    uploads = zip((*frames, shipped_weights("composite")), names, strict=True)
     uploads = [shutil.copy(file, tmp_path / name) for file, name in uploads]
     assert ask(*uploads)[1] == "30 superpixels"  # The base of the composite runs on RGB alone.
     _, text, download, command = ask(*uploads, channels="RGB + flow", level=9)
@@ -499,7 +499,7 @@ def test_superpixels_with_focus_and_depth(page, tmp_path):
     browser.wait_for("50 superpixels")
     page.locator("#second input[type=file]").set_input_files(tmp_path / "depth.png")
     browser.wait_for("50 superpixels, RGB + depth")
-    segmenter = Segmenter.from_checkpoint(shipped_weights("small"))
+    segmenter = Segmenter.from_checkpoint(shipped_weights("base"))
     with_depth = np.load(browser.download("Superpixels: label map", "--extra .*--save_labels", tmp_path))
     np.testing.assert_array_equal(with_depth, segmenter(image_rgb, 50, extra=depth).labels)
     browser.choose("RGB")
@@ -619,7 +619,7 @@ def test_two_objects_are_propagated_and_corrected(page, tmp_path):
     browser.expect(keyframes).to_have_text(["0", "2"])
     np.testing.assert_array_equal(browser.download_masks(tmp_path / "undone"), before)
     page.get_by_role("button", name="Model and settings").click()
-    page.locator("#weights input[type=file]").set_input_files(shipped_weights("small_composite"))
+    page.locator("#weights input[type=file]").set_input_files(shipped_weights("composite"))
     browser.wait_for(re.compile("outdated.*Press Propagate"))
     browser.expect(browser.button).to_be_disabled()
 

@@ -16,6 +16,7 @@ from hypothesis import given, settings, strategies as st
 from PIL import Image
 from skimage.data import astronaut
 
+from built_models import weights_of
 from demo import objects as objects_module, segmenting
 from demo.clicks import CUT_OUT, NOT_THIS, ZOOM, Click, Marks, Stroke, View, add_click
 from demo.connection import follow_pages
@@ -54,7 +55,7 @@ def test_small_objects_of_several_views_lie_on_a_large_one():
         Click(170, 190, CUT_OUT, "plate", WHOLE, SETTINGS),
         Click(80, 180, CUT_OUT, "plate", WHOLE.zoom_in(80, 180), SETTINGS),  # a detail
     )
-    segmenter = Segmenter.from_checkpoint(shipped_weights("contour"))
+    segmenter = Segmenter.from_checkpoint(weights_of("base_with_detector"))
     objects = cut_out(
         Marks("a.png", clicks), (360, 540), lambda _, view: segmenter(image_rgb[view.pixels], 200)
     )
@@ -162,7 +163,7 @@ def test_positions_in_the_visualization(view):
 
 @pytest.fixture(scope="module")
 def segment_portrait():
-    segmenter = Segmenter.from_checkpoint(shipped_weights("contour"))
+    segmenter = Segmenter.from_checkpoint(weights_of("base_with_detector"))
     return cache(lambda _, view: segmenter(astronaut()[::2, ::2][view.pixels], 200))
 
 
@@ -284,7 +285,10 @@ def test_a_new_object_takes_its_pixels_from_a_touching_one():
     row, col = np.indices((120, 200))
     truth = np.select([np.hypot(row - 60, col - 60) < 35, np.hypot(row - 60, col - 112) < 28], [0, 1], -1)
     image_rgb = np.array([(220, 60, 40), (215, 65, 40), (90, 110, 90)], np.uint8)[truth]
-    regions, view = Segmenter.from_checkpoint(shipped_weights("contour"))(image_rgb, 60), View(0, 0, 120, 200)
+    regions, view = (
+        Segmenter.from_checkpoint(weights_of("base_with_detector"))(image_rgb, 60),
+        View(0, 0, 120, 200),
+    )
     clicks = [Click(x, 60, CUT_OUT, name, view, SETTINGS) for x, name in ((55, "a"), (118, "a"), (119, "b"))]
     assert (
         cut_out(Marks("a.png", clicks[:2]), truth.shape, lambda *_: regions)[truth == 1] == 0
@@ -366,7 +370,7 @@ def test_names_are_not_drawn_as_boxes():
 @pytest.fixture
 def portrait_settings(tmp_path):
     Image.fromarray(astronaut()[::2, ::2]).save(tmp_path / "a.png")
-    return Settings(str(tmp_path / "a.png"), None, str(shipped_weights("small")), 50, 1.0, None, ())
+    return Settings(str(tmp_path / "a.png"), None, str(shipped_weights("base")), 50, 1.0, None, ())
 
 
 def test_the_cache_keeps_only_its_limit_and_no_image_behind_a_view(portrait_settings, tmp_path, monkeypatch):

@@ -102,7 +102,7 @@ def uploads(tmp_path, monkeypatch):
     ],
 )
 def test_the_command_writes_the_download(kind, level, second, tmp_path):
-    weights = str(shipped_weights("small_composite" if second and second.is_next_frame else "small"))
+    weights = str(shipped_weights("composite" if second and second.is_next_frame else "base"))
     settings = Settings("my cats.png", second, weights, 20, 1.5, 3, focus=((60, 30),))
     clicks = (
         Click(60, 30, FOCUS, "-cat: 1", WHOLE, settings),
@@ -124,11 +124,11 @@ def test_the_command_writes_the_download(kind, level, second, tmp_path):
 
 @pytest.mark.usefixtures("uploads")
 def test_the_command_has_the_settings_of_the_objects():
-    earlier = Settings("my cats.png", None, "small", 20, 1.0, None, focus=())
+    earlier = Settings("my cats.png", None, "base", 20, 1.0, None, focus=())
     current = earlier._replace(n_spixels=50, focus=((60, 30),))
     clicks = Click(30, 30, CUT_OUT, "a", WHOLE, earlier), Click(60, 30, CUT_OUT, "b", WHOLE, current)
-    output = Output(COCO, 50, "boundaries", "red", None, "small")
-    typed = {"my cats.png": "a.png", "small": "small"}
+    output = Output(COCO, 50, "boundaries", "red", None, "base")
+    typed = {"my cats.png": "a.png", "base": "base"}
     first, both = (build_command(current, Marks(clicks=clicks[:n]), output, "a.json", typed) for n in (1, 2))
     assert "--nspix 20 --base_model_weights small --click positive:30,30:a --format" in first
     assert both == NO_COMMAND

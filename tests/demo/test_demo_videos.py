@@ -77,7 +77,7 @@ def test_an_object_can_start_in_any_frame(propagated):
     assert min(iou(masks[idx] == label, TRUTH[idx] == label) for idx in range(5) for label in (1, 2)) > 0.85
     assert video.annotation(marks).keyframes == [0, 4]
     assert video.is_propagated(marks.rename("cat").new_object(), "fast_flow")
-    assert not video.is_propagated(marks, "small_composite")
+    assert not video.is_propagated(marks, "composite")
 
 
 def test_a_correction_stays_and_reuses_the_graph(propagated, monkeypatch):

@@ -108,9 +108,9 @@ def test_unusable_folders(argv, files, expected, capsys):
 
 @pytest.mark.slow
 def test_pretrained_models_by_name(argv, caplog):
-    argv += ["--limit=1", "--compare", "base", "small", "mine=small"]
+    argv += ["--limit=1", "--compare", "base", "fast", "mine=fast"]
     (rows,) = eval_base_model.main(argv).values()
-    assert list(dict.fromkeys(row["method"] for row in rows)) == ["base", "pretrained_base", "small", "mine"]
+    assert list(dict.fromkeys(row["method"] for row in rows)) == ["base", "pretrained_base", "fast", "mine"]
     assert re.search(r"best_model.pth, under the key pretrained_base", caplog.text)
 
 

@@ -22,7 +22,7 @@ from lib.runtime.notices import silence_readers
 
 IMAGE_RGB, LABELS = make_quadrants(32, 48)
 FRAMES = [np.roll(IMAGE_RGB, idx, axis=1) for idx in range(3)]
-WEIGHTS = inference_base_model.cli.REPO_ROOT / "trained_models" / "small_model.pth"
+WEIGHTS = inference_base_model.cli.REPO_ROOT / "trained_models" / "best_model.pth"
 
 
 def write_image(path, pixels=IMAGE_RGB, **options):

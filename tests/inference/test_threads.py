@@ -109,9 +109,9 @@ def test_ctrl_c_abandons_the_work_in_progress(run, batchsize, monkeypatch, caplo
 
 @pytest.mark.slow
 def test_the_scripts_give_the_tracks_of_a_tracker():
-    tracker = Tracker(Segmenter.from_checkpoint(shipped_weights("small")), 12)
+    tracker = Tracker(Segmenter.from_checkpoint(shipped_weights("base")), 12)
     expected = [tracker(frame).labels for frame in FRAMES]
-    np.testing.assert_array_equal(segment_video("--base_model_weights=small", "--temporal"), expected)
+    np.testing.assert_array_equal(segment_video("--base_model_weights=base", "--temporal"), expected)
 
 
 def test_frames_before_a_broken_one_are_kept():

@@ -12,11 +12,12 @@ from scipy.ndimage import binary_dilation
 from skimage.data import astronaut, brick, chelsea, grass, horse
 
 from benchmarks.benchmark_clicks import click_and_score
+from built_models import weights_of
 from lib.interactive import ObjectSelector
 from lib.runtime.errors import InputError
 from lib.video.tracking import Tracker
 from scenes import make_two_disks
-from ssn_superpixels import Segmenter, shipped_weights
+from ssn_superpixels import Segmenter
 
 ROW, COL = np.indices((120, 200))
 IS_RED, IS_BLUE = np.hypot(ROW - 60, COL - 60) < 35, np.hypot(ROW - 50, COL - 150) < 25
@@ -29,12 +30,12 @@ def iou(mask, other):
 
 
 def load(weights):
-    return Segmenter.from_checkpoint(shipped_weights(weights))
+    return Segmenter.from_checkpoint(weights_of(weights))
 
 
 @pytest.fixture(scope="module")
 def segmenter():
-    return load("contour")
+    return load("base_with_detector")
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +43,7 @@ def portrait(segmenter):
     return segmenter(astronaut()[:400:2, ::2], 100)
 
 
-@pytest.mark.parametrize("weights", ["contour", "small"])  # the second finds no contours
+@pytest.mark.parametrize("weights", ["base_with_detector", "base"])  # the second finds no contours
 def test_each_point_cuts_out_its_disc(weights):
     regions = load(weights)(IMAGE, 60)
     mask = regions.select([(60, 60)])
@@ -68,7 +69,7 @@ def test_a_click_selects_one_of_several_equal_cells():
 
 def test_composites_and_frames_of_videos(segmenter):
     still = np.zeros((120, 200, 4), np.float32)
-    composite = load("contour_composite")(IMAGE, 60, extra=still)
+    composite = load("composite_with_detector")(IMAGE, 60, extra=still)
     tracker = Tracker(segmenter, [20, 60])
     tracker(IMAGE)
     frame = tracker(IMAGE, flow=(still[..., :2], still[..., 2:]))

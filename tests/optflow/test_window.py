@@ -60,7 +60,7 @@ def stream(folder, settings, mapper=map):
     return read_frames(video, video.read_raw(), FrameFiles(), settings, mapper)
 
 
-@pytest.mark.parametrize("model", ["fast_flow", "small_composite"])
+@pytest.mark.parametrize("model", ["fast_flow", "composite"])
 @pytest.mark.parametrize("gap", [1, 3])
 def test_neighbors_at_the_gap_give_the_labels_of_the_command(gap, model, tmp_path):
     frames, _ = film(5, 1)

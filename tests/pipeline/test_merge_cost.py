@@ -1,6 +1,5 @@
 """The default cost of a merge follows the formula in docs/method.md, and users can replace it."""
 
-import pickle
 import warnings
 
 import numpy as np
@@ -10,7 +9,7 @@ from skimage.data import coffee
 
 from lib.evaluation.methods import NetworkMethod
 from lib.pipeline.merging.merge_cost import merge_cost
-from lib.pipeline.regions.region_graph import Boundaries, Columns, build_region_graph
+from lib.pipeline.regions.region_graph import Columns, build_region_graph
 from ssn_superpixels import InputError, Segmenter
 
 IMAGE = coffee()[::8, ::8]
@@ -49,7 +48,7 @@ def merged_area(graph):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "n_spixels"), [("fast", 20), ("fast", 100), ("small", 20)])
+@pytest.mark.parametrize(("name", "n_spixels"), [("fast", 20), ("fast", 100), ("base", 20)])
 def test_a_given_cost_applies_to_every_model_count_and_level(name, n_spixels):
     default, same, even = (
         Segmenter.from_checkpoint(name, merge_cost=cost)(IMAGE, n_spixels)
@@ -86,7 +85,7 @@ def test_changed_settings_without_an_effect_give_a_warning():
         "dissolves_only_lines": False,
         "min_dissolved_width": 3.0,
     }
-    for name, unused in {"fast": list(changes), "small": []}.items():
+    for name, unused in {"fast": list(changes), "base": []}.items():
         segmenter = Segmenter.from_checkpoint(name)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -94,11 +93,3 @@ def test_changed_settings_without_an_effect_give_a_warning():
             segmenter.model.pipeline = segmenter.model.pipeline._replace(**changes)
             segmenter(IMAGE, 20)
         assert [str(each.message).split("`")[1] for each in caught] == [f"pipeline.{key}" for key in unused]
-
-
-def test_the_boundaries_that_version_1_18_pickled_load():
-    class Earlier:
-        def __reduce__(self):
-            return Boundaries, (np.ones(2), np.zeros(2), np.full(2, 7))
-
-    np.testing.assert_array_equal(pickle.loads(pickle.dumps(Earlier())), [[1, 1], [0, 0]])

@@ -8,6 +8,7 @@ from skimage.data import astronaut
 from skimage.measure import label
 from skimage.segmentation import slic
 
+from built_models import weights_of
 from lib.metrics import score_label_maps
 from lib.pipeline.merging.merge_tree import merge_graph
 from lib.pipeline.merging.refinement import settle_borders
@@ -24,7 +25,7 @@ DISC = np.hypot(ROW - 60, COL - 110) < 45
 
 @pytest.fixture(scope="module")
 def segmenter():
-    return Segmenter.from_checkpoint(shipped_weights("contour"))
+    return Segmenter.from_checkpoint(weights_of("base_with_detector"))
 
 
 def score(labels, metric, image_rgb=PHOTO):
@@ -70,7 +71,7 @@ def test_regions_stay_in_one_piece(seed):
 def test_superpixels_are_as_regular_as_those_of_slic(segmenter):
     labels = segmenter(PHOTO, 100).labels
     assert is_in_whole_pieces(labels, 100)
-    restless = Segmenter.from_checkpoint(shipped_weights("small"))(PHOTO, 100).labels
+    restless = Segmenter.from_checkpoint(shipped_weights("base"))(PHOTO, 100).labels
     regular = slic(PHOTO, 100, compactness=20, start_label=0)
     assert score(labels, "src") > 1.15 * score(restless, "src")
     assert score(labels, "src") > 0.95 * score(regular, "src")
@@ -86,7 +87,7 @@ def test_levels_nest_with_the_settled_one(segmenter):
 
 
 def test_finer_levels_of_a_reduced_photo_have_no_specks():
-    segmenter = Segmenter.from_checkpoint(shipped_weights("contour"), reduce=3)
+    segmenter = Segmenter.from_checkpoint(weights_of("base_with_detector"), reduce=3)
     regions = segmenter(np.asarray(Image.fromarray(PHOTO).resize((720, 540))), 60)
     assert regions.reduced_by == 3
     finer = regions.at(100)

@@ -7,7 +7,7 @@ import pytest
 import torch
 from scipy.ndimage import gaussian_filter
 
-from lib.checkpoints.legacy.composite import CompositeSSNModel as LegacyComposite
+from lib.checkpoints.composite_1_8.gated_model import GatedCompositeModel
 from lib.metrics import score_label_maps
 from lib.pipeline.oversegmentation.rims import dissolve_rims
 from lib.pipeline.regions.connectivity import find_components
@@ -92,9 +92,9 @@ def test_gpu_dissolves_rims_without_a_boundary_map(gpu):
     assert on_gpu.n_clustered == pytest.approx(on_cpu.n_clustered, rel=0.01)
 
 
-def test_earlier_models_keep_their_rims():
+def test_gated_and_full_resolution_models_keep_their_rims():
     fast = load("fast")
-    legacy = LegacyComposite.on_top_of(fast.model, n_extra_channels=1, n_descriptors=5)
-    composite = Segmenter(legacy, fast.scales._replace(extra_scale=1.0), merging=fast.merging, extra_weight=0)
+    gated = GatedCompositeModel.on_top_of(fast.model, n_extra_channels=1, n_descriptors=5)
+    composite = Segmenter(gated, fast.scales._replace(extra_scale=1.0), merging=fast.merging, extra_weight=0)
     assert measure_rims(composite(IMAGE, 40, extra=1.0 + DISKS).labels) > 0.1
-    assert measure_rims(load("small")(IMAGE, 40).labels) > 0.15
+    assert measure_rims(load("base")(IMAGE, 40).labels) > 0.15

@@ -56,7 +56,7 @@ def test_full_precision_leaves_no_trace_in_the_switches():
 def test_only_scripts_change_allocator_settings(monkeypatch):
     settings = []
     monkeypatch.setattr(memory, "_mallopt", lambda *setting: settings.append(setting))
-    Segmenter.from_checkpoint(shipped_weights("small"))(make_quadrants()[0], 12)
+    Segmenter.from_checkpoint(shipped_weights("base"))(make_quadrants()[0], 12)
     memory.reserve_heap(2**26)
     assert settings == []
     memory.keep_freed_memory(1000)

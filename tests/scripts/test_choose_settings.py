@@ -65,7 +65,7 @@ ONE_SOURCE = "give one of --bsds_root, --data_root and --davis_root"
         (["--weights={base}", "--data_root={own}", "--bsds_root={tmp}"], ONE_SOURCE),
         (["--weights=none", "--data_root={own}"], "--weights none: expected a checkpoint"),
         (["--weights={tmp}/no.pth", "--data_root={own}"], "no checkpoint {tmp}/no.pth"),
-        (["--weights=small", "--data_root={own}"], "small_model.pth is a pretrained model; .* with --out"),
+        (["--weights=fast", "--data_root={own}"], "fast_model.pth is a pretrained model; .* with --out"),
         (["--weights={base}", "--data_root={own}", "--out={tmp}/o.png"], "--out {tmp}/o.png: .*in .pth"),
         (["--weights={composite}", "--data_root={own}"], "{composite} is a composite model for optical flow"),
         (["--weights={base}", "--data_root={own}", "--davis_optflow_folder={tmp}"], "is for a composite"),

@@ -180,7 +180,7 @@ def test_images_that_trained_the_model_are_not_evaluated(caplog, n_trained, mess
         annotate(seed)
     Image.fromarray(draw_cells(9)[0]).save("others/a.png")
     trained = describe_training_data(FolderDataset(Path("annotated")).subset(range(n_trained)), [])
-    torch.save(read_checkpoint(shipped_weights("small")) | trained, "adapted.pth")
+    torch.save(read_checkpoint(shipped_weights("base")) | trained, "adapted.pth")
     with caplog.at_level(logging.INFO):
         classify(model="adapted.pth")
     assert message in caplog.text
@@ -193,7 +193,7 @@ def test_an_export_remembers_the_images_that_trained_and_selected_it(caplog):
     Image.fromarray(draw_cells(9)[0]).save("others/a.png")
     dataset = FolderDataset(Path("annotated"))
     record = describe_training_data(dataset.subset([0]), [], dataset.subset([1]))
-    torch.save(read_checkpoint(shipped_weights("small")) | record, "adapted.pth")
+    torch.save(read_checkpoint(shipped_weights("base")) | record, "adapted.pth")
     export_model.main(["--weights=adapted.pth", "--out=adapted.safetensors"])
     with caplog.at_level(logging.INFO):
         classify(model="adapted.safetensors")

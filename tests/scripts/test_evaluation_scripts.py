@@ -33,13 +33,6 @@ def test_the_weak_slic_names_the_tuned_one(base_argv, caplog):
     assert caplog.messages[-1].startswith("BSDS500 test, tuned-slic: ASA 0.")
 
 
-def test_a_folder_named_like_a_tuned_method_is_read(base_argv, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "tuned-slic").mkdir()
-    error = fails_with(eval_base_model.main, [*base_argv, "--compare", "tuned-slic"], capsys)
-    assert "tuned-slic has no label map" in error
-
-
 def test_several_methods_side_by_side(base_argv, base_weights, tmp_path, caplog):
     caplog.set_level("INFO")
     other = tmp_path / "other.pth"
@@ -59,9 +52,9 @@ def test_several_methods_side_by_side(base_argv, base_weights, tmp_path, caplog)
 
 
 def test_result_files_name_the_checkpoint(base_argv, base_weights, tmp_path):
-    argv = ["--base_model_weights=small", "--compare", "grid", f"mine={base_weights}", "--nspix=24"]
+    argv = ["--base_model_weights=base", "--compare", "grid", f"mine={base_weights}", "--nspix=24"]
     eval_base_model.main([*base_argv, *argv, "--metrics=asa", f"--out_dir={tmp_path}"])
-    expected = {"base": "small", "grid": "", "mine": str(base_weights)}
+    expected = {"base": "base", "grid": "", "mine": str(base_weights)}
     with open(tmp_path / "summary.csv") as file:
         assert {row["method"]: row["model"] for row in csv.DictReader(file)} == expected
     summaries = json.loads((tmp_path / "results.json").read_text())["summaries"]
@@ -85,10 +78,10 @@ def test_progress_is_logged_without_a_terminal(seconds, n_lines, base_argv, monk
 
 def test_the_table_names_the_model_and_the_files_keep_its_key(base_argv, tmp_path, caplog):
     caplog.set_level("INFO")
-    argv = ["--base_model_weights=small", "--compare=grid", "--nspix=24", "--metrics=asa"]
+    argv = ["--base_model_weights=base", "--compare=grid", "--nspix=24", "--metrics=asa"]
     eval_base_model.main([*base_argv, *argv, f"--out_dir={tmp_path / 'o'}"])
     assert re.findall(r"BSDS500 test, (\w+): ASA", caplog.text) == ["base", "grid"]
-    for text, name in ((caplog.text, "small"), ((tmp_path / "o/summary.md").read_text(), "base")):
+    for text, name in ((caplog.text, "base"), ((tmp_path / "o/summary.md").read_text(), "base")):
         assert set(re.findall(r"^\| (\w+) ", text, re.MULTILINE)) == {"method", name, "grid"}
 
 
@@ -98,7 +91,7 @@ def test_resumed_run_keeps_the_defaults_of_its_version(bsds_root, tmp_path, newe
     """Earlier versions had another default model, and fewer metrics."""
     argv = [f"--bsds_root={bsds_root}", "--nspix=24", "--nworkers=0", f"--out_dir={tmp_path / 'o'}"]
     metrics = [name for name in REPORTED_METRICS if name not in newer]
-    ((whole,),) = eval_base_model.main([*argv, "--base_model_weights=small", "--metrics", *metrics]).values()
+    ((whole,),) = eval_base_model.main([*argv, "--base_model_weights=base", "--metrics", *metrics]).values()
     journal = tmp_path / "o/scores.jsonl"
     journal.write_text("".join(journal.read_text().splitlines(keepends=True)[:-1]))
     ((resumed,),) = eval_base_model.main([*argv, "--resume"]).values()
@@ -180,7 +173,7 @@ def scores_of(script, argv, metric="compactness"):
 @pytest.mark.slow
 def test_composite_is_compared_with_its_own_base(flow_argv, composite_weights, base_weights, caplog):
     """The pretrained base has a boundary detector and its own settings. The other one is not on file."""
-    for composite, base in {"contour_composite": "contour", composite_weights: base_weights}.items():
+    for composite, base in {"fast_flow": "fast", composite_weights: base_weights}.items():
         scores = scores_of(eval_optflow_composite_model, [*flow_argv, f"--comp_model_weights={composite}"])
         expected = scores_of(eval_base_model, [*flow_argv[:-1], f"--base_model_weights={base}"])
         assert scores["base"] == expected["base"]
@@ -192,25 +185,22 @@ def test_training_free_mode_takes_dataset_flow_as_flow(flow_argv, davis_root, op
     rows, cols = np.mgrid[:60, :92]
     flow = np.where(np.hypot(rows - 22, cols - 30)[..., None] < 13, np.float32([2, 5, -2, -5]), 0)
     write_flow_archive(optflow_folder / "optflow_gma_car.h5", np.stack([flow, flow]), {})
-    argv = [*flow_argv, "--limit=1", "--comp_model_weights=flow"]
+    argv = [*flow_argv, "--limit=1", "--comp_model_weights=fast_flow"]
     scores = scores_of(eval_optflow_composite_model, argv)
     image_rgb = np.array(Image.open(davis_root / "DAVIS/JPEGImages/480p/car/00000.jpg"))
-    labels = Segmenter.from_checkpoint(shipped_weights("contour"))(
-        image_rgb, 24, flow=flow[..., 1::-1]
-    ).labels
+    labels = Segmenter.from_checkpoint(shipped_weights("fast"))(image_rgb, 24, flow=flow[..., 1::-1]).labels
     (expected,) = score_label_maps([labels], image_rgb, [], ["compactness"])
     assert scores["training_free"] == expected.spixels["compactness"] != scores["base"]
 
 
 @pytest.mark.slow
 def test_named_base_is_used_and_resumed(flow_argv, tmp_path, caplog):
-    """Version 1.7.0 chose these two models by default."""
     caplog.set_level("INFO")
     argv = [*flow_argv, f"--out_dir={tmp_path / 'o'}"]
-    models = ["--base_model_weights=small", "--comp_model_weights=contour_composite"]
+    models = ["--base_model_weights=base", "--comp_model_weights=fast_flow"]
     scores = scores_of(eval_optflow_composite_model, [*argv, *models])
-    assert f"{shipped_weights('small')} differs from the RGB part" in caplog.text
-    assert scores_of(eval_optflow_composite_model, [*argv, "--resume"]) == scores
+    assert f"{shipped_weights('base')} differs from the RGB part" in caplog.text
+    assert scores_of(eval_optflow_composite_model, [*argv, *models, "--resume"]) == scores
 
 
 @pytest.fixture

@@ -90,7 +90,7 @@ def test_other_imports_get_no_advice_on_installing(statement):
     ("kind", "convert"), [("sparse", torch.Tensor.to_sparse), ("meta", lambda x: x.to("meta"))]
 )
 def test_checkpoints_without_dense_values_are_rejected_by_name(kind, convert, capsys):
-    checkpoint = torch.load(shipped_weights("small"))
+    checkpoint = torch.load(shipped_weights("base"))
     name = next(iter(checkpoint["weights"]))
     checkpoint["weights"][name] = convert(checkpoint["weights"][name])
     torch.save(checkpoint, "odd.pth")

@@ -266,7 +266,7 @@ def test_a_depth_model_is_fine_tuned(capsys):
     [
         (
             "--flow --init_weights fast_flow --base_model_weights small",
-            "fast_flow_model.pth .*small_model.pth",
+            "fast_flow_model.pth .*best_model.pth",
         ),
         ("--flow --init_weights fast", "is a base model, not a composite"),
         ("--flow --init_weights fast_flow --optflow_deepfdim 9", "--optflow_deepfdim 9 contradicts 4"),

@@ -88,10 +88,10 @@ def test_flow_selects_the_flow_model_for_a_video_file(here, caplog):
 @pytest.mark.parametrize("suffix", [".npy", ".png", ".tif", ".h5"])
 def test_saved_labels_name_the_model(disk, here, suffix):
     path = here / f"labels{suffix}"
-    segment.main(["frames/0.png", "--base_model_weights=small", "--nspix=6", f"--save_labels={path}"])
+    segment.main(["frames/0.png", "--base_model_weights=base", "--nspix=6", f"--save_labels={path}"])
     if suffix == ".h5":
         with h5py.File(path) as file:
-            assert file.attrs["model"] == "small_model.pth"
+            assert file.attrs["model"] == "best_model.pth"
         return
     if suffix == ".npy":
         with path.open("rb") as file:
@@ -100,7 +100,7 @@ def test_saved_labels_name_the_model(disk, here, suffix):
     else:
         with Image.open(path) as image:
             description, labels = image.getexif()[ExifTags.Base.ImageDescription], np.asarray(image)
-    assert description == "model: small_model.pth"
+    assert description == "model: best_model.pth"
     assert read_mark(path) == mark_of(labels)
 
 

@@ -70,5 +70,5 @@ def test_a_model_at_half_resolution_trains_on_halved_crops():
     model, scales, *_ = load_model("fast")
     recipe = Recipe(distill_steps=1, crop_size=80, n_spixels=CountRange(4, 9))
     for task, name in ((DistillationTask, "channels"), (SlicTask, "image_lab")):
-        crops = task(model, scales, recipe, None, load_model("small").model).crops([SCENE])
+        crops = task(model, scales, recipe, None, load_model("base").model).crops([SCENE])
         assert crops[0][name].shape[1:] == (40, 40)

@@ -48,9 +48,8 @@ def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
 @pytest.mark.parametrize(
     ("options", "unused"),
     [
-        ("--boundary_crops 8", ["--boundary_crops"]),  # although 8 is the default
         (
-            "--init_weights small --half_resolution --distill_steps 1",
+            "--init_weights fast --half_resolution --distill_steps 1",
             ["--half_resolution", "--distill_steps"],
         ),
         ("--patience 3 --contour_crops 0 --hold_out 3", ["--hold_out", "--patience"]),

@@ -92,8 +92,7 @@ def test_the_lowest_label_of_a_crop_without_background_still_moves():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learns_motion", [True, False])
-def test_crowds_and_waves_leave_the_scenes_without_objects_their_fraction(learns_motion, monkeypatch):
+def test_crowds_and_waves_leave_the_scenes_without_objects_their_fraction(monkeypatch):
     def find_style(*arguments, **_):
         return next(each for each in arguments if isinstance(each, synthetic_motion.Style))
 
@@ -102,12 +101,12 @@ def test_crowds_and_waves_leave_the_scenes_without_objects_their_fraction(learns
     monkeypatch.setattr(synthetic_motion, "move_background", lambda *_: "empty")
     for name in ("slow_down", "estimate_again"):
         monkeypatch.setattr(synthetic_motion, name, lambda *_: None)
-    crops = build_crops(make_scene("flow", (32, 48)), None, learns_motion=learns_motion)
+    crops = build_crops(make_scene("flow", (32, 48)), None)
     drawn = [crops.scenes.draw_synthetic(idx, np.random.default_rng(idx)) for idx in range(1000)]
     styles = [each for each in drawn if each not in (None, "empty")]
     assert drawn.count("empty") == pytest.approx(120, abs=15)
-    assert sum(each.is_independent for each in styles) == pytest.approx(150 * learns_motion, rel=0.2)
-    assert np.mean([each.has_waves for each in styles]) == pytest.approx(0.3 * learns_motion, rel=0.2)
+    assert sum(each.is_independent for each in styles) == pytest.approx(150, rel=0.2)
+    assert np.mean([each.has_waves for each in styles]) == pytest.approx(0.3, rel=0.2)
 
 
 @pytest.mark.parametrize("has_waves", [False, True])
@@ -182,10 +181,10 @@ def test_a_run_resumes_with_its_own_losses(tmp_path, monkeypatch):
     train(start, 1)
     assert "motion" in train(start, 2, path)
     checkpoint = torch.load(path)
-    del checkpoint["recipe"]["learns_motion"]  # as up to version 1.20.0
+    del checkpoint["model_args"]["n_motion_features"]  # as up to version 1.20.0
     torch.save(checkpoint, path)
-    assert "motion" not in train(start, 3, path)
-    assert "motion" not in train(start, 4, path)
+    assert "motion" not in train(load_model(path), 3, path)
+    assert "motion" not in train(load_model(path), 4, path)
 
 
 def test_the_momentum_of_a_dead_channel_never_becomes_denormal():

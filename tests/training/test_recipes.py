@@ -41,7 +41,7 @@ def train(options):
         ("--recipe cpu", None, 0, 0.01),
         ("--recipe gpu", None, 0, 0.01),
         ("--recipe cpu --teacher base", "base", 4000, 0.003),
-        ("--recipe gpu --teacher small --distill_steps 0", "small", 0, 0.003),
+        ("--recipe gpu --teacher base --distill_steps 0", "base", 0, 0.003),
         ("--recipe cpu --distill_steps 9", "base", 9, 0.003),
         ("--distill_steps 9", "base", 9, 0.003),
         ("--recipe cpu --distill_steps 9 --teacher none", None, 0, 0.01),
@@ -62,7 +62,7 @@ def test_every_recipe_starts_without_a_teacher(recipe):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("first", "other"), [("none", "small"), ("small", "none")])
+@pytest.mark.parametrize(("first", "other"), [("none", "base"), ("base", "none")])
 @pytest.mark.usefixtures("no_verdict")
 def test_a_resumed_run_neither_gains_nor_loses_a_teacher(first, other):
     options = "--recipe small --resume auto --teacher"

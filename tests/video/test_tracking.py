@@ -179,7 +179,7 @@ def test_repeated_frames_other_sizes_and_reset():
 
 
 def test_a_flow_model_gets_the_flow_from_the_previous_frame():
-    segmenter = Segmenter.from_checkpoint(shipped_weights("flow"))
+    segmenter = Segmenter.from_checkpoint(shipped_weights("fast_flow"))
     frame, is_object = np.dstack(3 * [gravel()[:96, :128]]), np.zeros((96, 128), bool)
     is_object[27:70, 37:85] = True  # only its motion shows it
     flow = np.dstack([3.0 * is_object, 0 * is_object])

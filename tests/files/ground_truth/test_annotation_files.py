@@ -235,34 +235,27 @@ def test_objects_beyond_the_edge_are_cut_there(tmp_path):
 
 
 @pytest.mark.parametrize("tool", ["labelme", "COCO", "CVAT", "YOLO"])
-def test_text_that_powershell_saved(tmp_path, tool):
+def test_text_with_a_byte_order_mark(tmp_path, tool):
     write_image(tmp_path / "images/a.jpg")
     TOOLS[tool](tmp_path)
     expected = only_labels(tmp_path)
     (file,) = (file for file in tmp_path.rglob("*.*") if file.suffix != ".jpg")
     header = '<?xml version="1.0" encoding="utf-8"?>' if tool == "CVAT" else ""
-    file.write_bytes(f"{header}{file.read_text()}".encode("utf-16"))
+    file.write_bytes(f"{header}{file.read_text()}".encode("utf-8-sig"))
     np.testing.assert_array_equal(only_labels(tmp_path), expected)
 
 
-@pytest.mark.parametrize(
-    ("encoding", "names"),
-    [
-        ("cp1252", ("Käse", "Größe")),
-        ("gb18030", ("奶酪", "面包")),
-        ("cp1251", ("кот", "кит")),
-        ("cp932", ("表紙", "ソース")),  # Some of their bytes are backslashes.
-    ],
-)
-def test_image_names_in_a_code_page_of_windows(tmp_path, encoding, names):
-    coco = {"images": [], "annotations": []}
-    for idx, name in enumerate(names):
-        write_image(tmp_path / f"{name}.jpg")
-        coco["images"].append({"id": idx, "file_name": f"{name}.jpg"})
-        coco["annotations"].append({"image_id": idx, "segmentation": [[0, 0, 4, 0, 4, 1 + idx, 0, 1 + idx]]})
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
+def test_json_is_read_as_unicode_or_rejected_by_name(tmp_path, encoding):
+    write_image(tmp_path / "Käse.jpg")
+    shape = {"image_id": 0, "segmentation": [[0, 0, 4, 0, 4, 2, 0, 2]]}
+    coco = {"images": [{"id": 0, "file_name": "Käse.jpg"}], "annotations": [shape]}
     (tmp_path / "coco.json").write_text(json.dumps(coco, ensure_ascii=False), encoding=encoding)
-    areas = {image.name: np.count_nonzero(image.annotations[0]) for image in FolderDataset(tmp_path)}
-    assert areas == dict(zip(names, (4, 8), strict=True))
+    if encoding == "cp1252":
+        with pytest.raises(InputError, match=r"coco.json is not UTF-8 text; save it as UTF-8"):
+            only_labels(tmp_path)
+    else:
+        assert np.count_nonzero(only_labels(tmp_path)) == 8
 
 
 def test_subsets_of_a_cvat_project(tmp_path):
@@ -308,8 +301,6 @@ def test_shapes_of_labelme(tmp_path, caplog):
         {"shape_type": "rectangle", "points": [[12, 12], [14, 14]], "label": "_background_"},
     ]
     write_labelme(tmp_path / "a.json", shapes)
-    text = (tmp_path / "a.json").read_text().replace("clock", "\u949f")
-    (tmp_path / "a.json").write_bytes(text.encode("gbk"))  # as early versions do on Chinese Windows
     expected = np.zeros((HEIGHT, WIDTH), int)
     expected[10:20, 10:30] = 1  # the edge of a pixel is at its number
     row, column = np.mgrid[:HEIGHT, :WIDTH] + 0.5

@@ -277,20 +277,19 @@ def save_yolo():
     save("data/labels/train/x/y/a.txt", yolo_line(1, 2) + yolo_line(2, 10))
 
 
-@pytest.mark.parametrize(
-    ("encoding", "names"),
-    [
-        ("utf-16", ["Blüte", "猫"]),
-        ("cp1252", ["Größe", "Käfer"]),
-        ("gb18030", ["奶酪", "面包"]),
-        ("cp1251", ["дерево", "трава"]),
-        ("cp932", ["ねこ", "ソース"]),
-    ],
-)
-def test_lists_are_read_in_any_encoding_and_keep_empty_lines(encoding, names):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_lists_keep_their_empty_lines(encoding):
     save_yolo()
-    save("data/classes.txt", "\r\n".join(["", *names, ""]), encoding=encoding)
-    assert interpret("data")[0][1:] == names
+    save("data/classes.txt", "\r\nBlüte\r\n猫\r\n", encoding=encoding)
+    assert interpret("data")[0][1:] == ["Blüte", "猫"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_a_list_in_another_encoding_is_rejected_by_name(encoding):
+    save_yolo()
+    save("data/classes.txt", "Größe\nKäfer\nBlüte", encoding=encoding)
+    with pytest.raises(InputError, match=r"classes.txt is not UTF-8 text; save it as UTF-8"):
+        interpret("data")
 
 
 def test_a_yaml_file_may_have_any_name_and_refer_to_a_list():

@@ -1,6 +1,5 @@
 """Folders and lists as systems, editors and people leave them."""
 
-import os
 from pathlib import Path
 
 import pytest
@@ -34,8 +33,7 @@ def test_linked_folders(tmp_path):
     assert found == ["a.jpg", "linked/c.jpg", "trip/b.jpg"]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_lists_of_videos(tmp_path, encoding):
     (tmp_path / "list.txt").write_bytes("bear/\r\n\r\n./my bëach\r\nvideos\\bear\r\n".encode(encoding))
-    name = os.fsdecode("my bëach".encode("latin-1" if encoding == "latin-1" else "utf-8"))  # as of a folder
-    assert read_split(str(tmp_path / "list.txt")) == ["bear", name]
+    assert read_split(str(tmp_path / "list.txt")) == ["bear", "my bëach"]

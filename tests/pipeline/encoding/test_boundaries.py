@@ -10,7 +10,6 @@ import train_base_model
 import train_contours
 from helpers import fails_with, make_quadrants
 from lib.checkpoints.weights import add_contours, load_model, read_checkpoint, save_checkpoint
-from lib.legacy.names import find_contours
 from lib.outputs.export import export_model
 from model import ContourNetwork
 from ssn_superpixels import Segmenter
@@ -24,12 +23,12 @@ def _one_crop_per_step(monkeypatch):
 @pytest.mark.slow
 def test_contours_for_any_size_and_kind(device):
     network = ContourNetwork().eval().to(device)
-    image = torch.randint(0, 256, (2, 3, 37, 50), dtype=torch.uint8)
-    contours = find_contours(network, image.to(device))
-    assert contours.shape == (2, 37, 50)
+    image = torch.randint(0, 256, (2, 3, 37, 50), dtype=torch.uint8).to(device)
+    contours = network.detect(image, 0.5).contours
+    assert contours.shape == (2, 1, 37, 50)
     assert ((contours > 0) & (contours < 1)).all()
-    torch.testing.assert_close(find_contours(network, (image / 255).to(device)), contours)
-    assert find_contours(network, image[:, :, :1, :1].to(device)).shape == (2, 1, 1)
+    torch.testing.assert_close(network.detect(image / 255, 0.5).contours, contours)
+    assert network.detect(image[:, :, :1, :1], 0.5).contours.shape == (2, 1, 1, 1)
 
 
 @pytest.fixture
@@ -76,28 +75,6 @@ def test_train_on_own_images(bsds_root, composite_weights, contour_weights, tmp_
     )
     error = fails_with(train_contours.main, [f"--init_weights={composite_weights}", "--train_iter=0"], capsys)
     assert "has no boundary detector" in error
-
-
-@pytest.mark.slow
-def test_interrupted_training_of_an_earlier_version(bsds_root, contour_weights, tmp_path, caplog):
-    """Version 1.5.0 stored the network alone, without its model and images."""
-    caplog.set_level("INFO")
-    log, network = tmp_path / "log", load_model(contour_weights).model.contours
-    log.mkdir()
-    heads = [weight for name, weight in network.named_parameters() if not name.startswith("stages.")]
-    optimizer = torch.optim.AdamW([{"params": network.stages.parameters()}, {"params": heads}])
-    for weight in network.parameters():
-        weight.grad = torch.ones_like(weight)
-    optimizer.step()
-    state = {"weights": network.state_dict(), "optimizer": optimizer.state_dict(), "step": 2}
-    torch.save(state, log / "last_contours.pth")
-    options = [f"--bsds_root={bsds_root}", f"--init_weights={contour_weights}", "--nworkers=0"]
-    options += [f"--out_dir={log}", "--device=cpu"]
-    trained = load_model(train_contours.main([*options, "--train_iter=2"])).model.contours
-    assert "continuing from step 2 of 2" in caplog.text
-    torch.testing.assert_close(trained.state_dict(), network.state_dict(), rtol=1e-3, atol=1e-4)
-    train_contours.main([*options, "--train_iter=3"])
-    assert read_checkpoint(log / "last_model.pth")["step"] == 3
 
 
 @pytest.mark.slow

@@ -166,7 +166,7 @@ def test_the_boundary_weight_acts_on_region_merging():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["fast_flow", "fast", "flow"])
+@pytest.mark.parametrize("name", ["fast_flow", "fast"])
 def test_a_small_fast_object_keeps_its_flow_under_parallax(name):
     image, flow, disk = make_scene(radius=0.06)  # 0.9 % of the frame
     rows, cols = np.indices(disk.shape)

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from built_models import weights_of
 from lib.checkpoints.weights import load_model, shipped_weights
 from lib.pipeline.encoding.motion import remove_camera_motion
 from lib.runtime import notices
@@ -21,8 +22,8 @@ DEPTH = np.where(DISC, 1.5 + COLS / 900, 4 - ROWS / 96).astype(np.float32)  # me
 FLOW = np.where(DISC[..., None], (5, 1), (-2, 0)).astype(np.float32)  # (dx, dy); the camera pans
 
 
-def load(name="contour", **options):
-    return Segmenter.from_checkpoint(shipped_weights(name), **options)
+def load(name="base_with_detector", **options):
+    return Segmenter.from_checkpoint(weights_of(name), **options)
 
 
 def disc_iou(labels, disc=DISC):
@@ -38,7 +39,7 @@ def segmenter():
 
 @pytest.fixture(scope="module")
 def flow_segmenter():
-    return load("flow")
+    return load("fast_flow")
 
 
 @pytest.fixture
@@ -48,11 +49,11 @@ def warnings(caplog):
     return caplog
 
 
-@pytest.mark.parametrize("name", ["fast", "contour", "small"])
+@pytest.mark.parametrize("name", ["fast", "base_with_detector", "base"])
 def test_depth_finds_what_rgb_does_not_show(name, device):
     segmenter = load(name, device=device)
     assert disc_iou(segmenter(IMAGE, 12).labels) < 0.85
-    assert disc_iou(segmenter(IMAGE, 12, extra=DEPTH).labels) > (0.93 if name == "small" else 0.97)
+    assert disc_iou(segmenter(IMAGE, 12, extra=DEPTH).labels) > (0.93 if name == "base" else 0.97)
 
 
 @pytest.mark.slow
@@ -88,7 +89,7 @@ def test_useless_channels_give_the_rgb_result(segmenter, value):
 def test_weight_of_zero_gives_the_rgb_result(segmenter):
     expected = segmenter(IMAGE, 12).labels
     np.testing.assert_array_equal(load(extra_weight=0)(IMAGE, 12, extra=DEPTH).labels, expected)
-    np.testing.assert_array_equal(load("flow", extra_weight=0)(IMAGE, 12, flow=FLOW).labels, expected)
+    np.testing.assert_array_equal(load("gated_flow", extra_weight=0)(IMAGE, 12, flow=FLOW).labels, expected)
 
 
 def test_holes_are_not_boundaries(segmenter, warnings):
@@ -107,7 +108,7 @@ def test_holes_are_not_boundaries(segmenter, warnings):
 
 @pytest.mark.parametrize(("factor", "warns"), [(1, False), (1000, True), (0.001, True)])
 def test_standardizing_model_warns_of_another_unit(warnings, factor, warns):
-    base = load_model(shipped_weights("small"))
+    base = load_model(shipped_weights("base"))
     scales = base.scales._replace(extra_scale=1.0, extra_mean=[3.0], extra_std=[1.0], extra_name="depth")
     Segmenter(CompositeSSNModel.on_top_of(base.model, n_extra_channels=1), scales).prepare(
         IMAGE, extra=factor * DEPTH
@@ -115,7 +116,7 @@ def test_standardizing_model_warns_of_another_unit(warnings, factor, warns):
     assert ("far outside" in warnings.text) == warns
 
 
-@pytest.mark.parametrize("name", ["fast_flow", "fast", "flow"])
+@pytest.mark.parametrize("name", ["fast_flow", "fast", "gated_flow"])
 def test_flow_finds_a_camouflaged_object(name, device):
     assert disc_iou(load(name, device=device)(IMAGE, 12, flow=FLOW).labels) > 0.85
 

@@ -11,7 +11,7 @@ from ssn_superpixels import Segmenter
 IMAGE = astronaut()[:260, :300]
 
 
-@pytest.mark.parametrize("model", ["fast", "small"])
+@pytest.mark.parametrize("model", ["fast", "base"])
 def test_each_part_of_a_mask_gets_superpixels_for_its_own_area(model):
     image, mask = IMAGE.copy(), np.zeros((260, 300), bool)
     image[:, :100] = 90  # A flat part would otherwise lose its superpixels to the textured one.
@@ -47,7 +47,7 @@ def test_a_thin_mask_gets_its_exact_count():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "name"), [("fast", "extra"), ("small", "extra"), ("fast_flow", "flow")])
+@pytest.mark.parametrize(("model", "name"), [("fast", "extra"), ("base", "extra"), ("fast_flow", "flow")])
 def test_channels_outside_a_mask_have_no_effect(model, name):
     rows, cols = np.indices((90, 120))
     mask, rng = cols < 70, np.random.default_rng(0)

@@ -78,7 +78,7 @@ def test_an_invalid_limit_is_rejected(disks, limit):
         disks[0].moving_objects(limit)
 
 
-@pytest.mark.parametrize("name", ["fast", "small_composite"])
+@pytest.mark.parametrize("name", ["fast", "composite"])
 def test_a_model_without_channels_of_motion_is_rejected(name):
     graph = VideoGraph(Segmenter.from_checkpoint(name), make_two_disks(2)[0])
     with pytest.raises(InputError, match="channels of motion.*fast_flow"):
