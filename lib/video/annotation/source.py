@@ -12,7 +12,7 @@ from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 from lib.video.discovery.objects import StageProgress
 from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, default_flow
+from lib.video.linking import LinkedVideo, check_graph_size, default_flow
 from lib.video.propagation.propagator import Propagator
 
 
@@ -28,13 +28,14 @@ class VideoSource:
         single_shot: bool = False,
     ) -> None:
         self.segmenter, self.video, self._propagator = segmenter, video, propagator
-        self._flow = default_flow(segmenter, "auto")._replace(single_shot=single_shot)
+        self._flow = default_flow(segmenter, None)._replace(single_shot=single_shot)
         self._graph: LinkedVideo | None = None
         self._latest: tuple[tuple[int, int], Superpixels] | None = None
 
     def connect(self, progress: StageProgress) -> LinkedVideo:
         """Return the graph of the video."""
         if self._graph is None:
+            check_graph_size(self.segmenter, self.video)  # The survey of the speeds reads all frames.
             flow = self._choose_gaps()
             self._graph = LinkedVideo(
                 self.segmenter,
