@@ -22,6 +22,7 @@ def _build_gated(**channels):
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         model = GatedCompositeModel.on_top_of(base.model, 4, **channels)
+    torch.nn.init.constant_(model.extra_contours.output_conv.bias, -4)  # It finds only faint boundaries.
     return base._replace(model=model.eval(), scales=base.scales._replace(extra_scale=1.0))
 
 

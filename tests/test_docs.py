@@ -17,7 +17,7 @@ from lib.runtime.defaults import SHIPPED_WEIGHTS
 
 REPO_ROOT = Path(__file__).parent.parent
 PAGES = [REPO_ROOT / "README.md", *REPO_ROOT.glob("docs/*.md"), *REPO_ROOT.glob("[a-z]*/README.md")]
-PAGES += [REPO_ROOT / "CONTRIBUTING.md", REPO_ROOT / "trained_models/older_checkpoints.md"]
+PAGES.append(REPO_ROOT / "CONTRIBUTING.md")
 TEXTS = {page.relative_to(REPO_ROOT).as_posix(): page.read_text("utf-8") for page in sorted(PAGES)}
 SCRIPTS = sorted(path.stem for path in REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
 
@@ -229,8 +229,5 @@ def test_figures_in_the_readme_are_those_of_the_results():
 
 def test_pretrained_models_are_listed_with_their_sizes():
     sizes = {name: f"{path.stat().st_size / 1e6:.1f}" for name, path in SHIPPED_WEIGHTS.items()}
-    card, older = (
-        dict(re.findall(r"^\| `(\w+)`.*\| ([\d.]+) MB \|", TEXTS[page], re.MULTILINE))
-        for page in ("trained_models/README.md", "trained_models/older_checkpoints.md")
-    )
-    assert card | older == sizes
+    listed = re.findall(r"^\| `(\w+)`.*\| ([\d.]+) MB \|", TEXTS["trained_models/README.md"], re.MULTILINE)
+    assert dict(listed) == sizes

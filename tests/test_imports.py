@@ -49,15 +49,10 @@ def graph():
 def import_graph(root):
     """Map each module of lib/, demo/ and the root folder to the modules that it imports.
 
-    Imports in functions, under TYPE_CHECKING and in the stubs of lazily loaded packages count too.
+    Imports in functions and under TYPE_CHECKING count too.
     """
     imports = {}
-    for path in [
-        *root.glob("*.py"),
-        *root.glob("demo/*.py"),
-        *root.glob("lib/**/*.py"),
-        *root.glob("lib/**/*.pyi"),
-    ]:
+    for path in [*root.glob("*.py"), *root.glob("demo/*.py"), *root.glob("lib/**/*.py")]:
         name = ".".join(path.relative_to(root).with_suffix("").parts)
         package, module = name.rpartition(".")[0], name.removesuffix(".__init__")
         pairs = imports.setdefault(module, [])
@@ -114,8 +109,8 @@ def test_imports_follow_the_map(graph):
         ("lib.slic", "def f():\n    from lib import training", "lib.training"),
         ("lib.slic", "import lib", "lib"),
         ("lib.slic", "import segment", "segment"),
-        ("lib.pipeline.preprocessing", "if TYPE_CHECKING:\n    from model import SSNModel", "model"),
-        ("model", "from lib.pipeline.encoding import Cues", "lib.pipeline.encoding"),
+        ("lib.networks", "if TYPE_CHECKING:\n    from model import SSNModel", "model"),
+        ("model", "from lib.pipeline import Plan", "lib.pipeline"),
     ],
 )
 def test_a_backward_import_is_found(tmp_path, module, code, imported):

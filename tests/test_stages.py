@@ -1,6 +1,5 @@
 """The stages of the pipeline, and their shared hierarchy."""
 
-
 import numpy as np
 import pytest
 import torch

@@ -88,21 +88,14 @@ def _migrate_run(checkpoint: dict[str, Any]) -> None:
     for name, value in options.items():
         if isinstance(value, str) and value.startswith("["):  # Version 1.1.0 stored lists as text.
             options[name] = json.loads(value.replace("'", '"'))
-    if checkpoint["model_args"]["class"] == "fusion" and len(checkpoint.get("optimizers", ())) == 2:
-        _move_output_layer(checkpoint["weights"], *checkpoint["optimizers"])
+    if _muon_trained_the_output_layer(checkpoint):  # The optimizers divide the weights differently now.
+        checkpoint["optimizers"] = None
 
 
-def _move_output_layer(weights: dict[str, Tensor], muon: dict[str, Any], adamw: dict[str, Any]) -> None:
-    """Move the last layer of a fusion network from the state of Muon to that of AdamW.
-
-    Up to version 1.11.0, Muon trained that layer too, unless it was named `output_conv`. AdamW starts without
-    moments for it.
-    """
-    statistics = ("running_mean", "running_var", "num_batches_tracked")
-    names = [name for name in weights if name.startswith("fusion.") and not name.endswith(statistics)]
-    matrices = [name for name in names if weights[name].ndim > 1]
-    hidden, others = muon["param_groups"][0]["params"], adamw["param_groups"][0]["params"]
-    if len(hidden) == len(matrices):
-        muon["state"].pop(hidden.pop(), None)
-        n_before = names.index(matrices[-1]) - len(hidden)
-        others.insert(n_before, len(others))  # The state is assigned by the position in this list.
+def _muon_trained_the_output_layer(checkpoint: dict[str, Any]) -> bool:
+    """Return True for a fusion run up to version 1.11.0 whose output layer is not named `output_conv`."""
+    if checkpoint["model_args"]["class"] != "fusion" or len(checkpoint.get("optimizers", ())) != 2:
+        return False
+    weights, (muon, _) = checkpoint["weights"], checkpoint["optimizers"]
+    n_layers = sum(name.startswith("fusion.") and weight.ndim > 1 for name, weight in weights.items())
+    return len(muon["param_groups"][0]["params"]) == n_layers

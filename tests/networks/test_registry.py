@@ -136,10 +136,12 @@ def test_a_run_that_trained_the_output_layer_with_muon_resumes(tmp_path, monkeyp
     with monkeypatch.context() as patch:  # Version 1.11 recognized the layer only by its name.
         patch.setattr(tasks, "find_output_weights", lambda *_: [])
         adapt_normalized(tmp_path, 1)
-    assert adapt_normalized(tmp_path, 2, resume=tmp_path / "last_model.pth") == {
-        "hidden.weight",
-        "head.weight",
-    }
+    path = tmp_path / "last_model.pth"
+    checkpoint = torch.load(path)
+    del checkpoint["run_format"]
+    torch.save(checkpoint, path)
+    assert adapt_normalized(tmp_path, 2, resume=path) == {"hidden.weight"}
+    assert torch.load(path)["step"] == 2
 
 
 def test_a_composite_starts_from_a_fusion_network_that_normalizes_its_input():
