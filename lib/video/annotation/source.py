@@ -1,18 +1,24 @@
 """A video whose frame gaps, superpixels and graph are computed when they are first needed."""
 
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 
+import numpy as np
+
 from lib.files.videos import Video
-from lib.optflow.settings import FlowSettings
+from lib.optflow.settings import FlowSettings, FrameGap
 from lib.optflow.speed import choose_frame_gaps
 from lib.optflow.window import MAX_COPIES, FrameWindow
 from lib.pipeline.preprocessing.inputs import Inputs
+from lib.runtime.defaults import VOID
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
+from lib.video.discovery.motion import check_motion_channels
 from lib.video.discovery.objects import StageProgress
 from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, check_graph_size, default_flow
+from lib.video.propagation.masks import measure_labels
 from lib.video.propagation.propagator import Propagator
 
 
@@ -26,6 +32,7 @@ class VideoSource:
         propagator: Propagator | None = None,
         *,
         single_shot: bool = False,
+        frame_gap: FrameGap = "auto",
     ) -> None:
         self.segmenter, self.video, self._propagator = segmenter, video, propagator
         self._flow = default_flow(segmenter, None)._replace(single_shot=single_shot)
@@ -47,6 +54,42 @@ class VideoSource:
                 progress=progress,
             )
         return self._graph
+
+    def find_objects(
+        self, max_objects: int | None, progress: StageProgress
+    ) -> tuple[int, Iterator[np.ndarray]]:
+        """Return the number of moving objects, and the label map (H, W) of each frame."""
+        check_motion_channels(self.segmenter.model.n_motion_features)
+        graph = self.connect(progress)
+        objects = graph.find_objects(max_objects, progress)
+        return len(objects), (labels for _, labels in graph.iter_objects(objects))
+
+    def propagate(
+        self, masks: Mapping[int, np.ndarray], guessed: Mapping[int, np.ndarray], progress: StageProgress
+    ) -> Iterator[np.ndarray]:
+        """Return the mask (H, W) of each frame for complete keyframes; see `propagate_shots`."""
+        results = self.connect(progress).iter_masks(masks, VOID, corrected=masks.keys(), guessed=guessed)
+        return (mask for _, mask in results)
+
+    def follow(
+        self, idx: int, part: np.ndarray, context: np.ndarray, progress: StageProgress
+    ) -> Iterator[tuple[int, np.ndarray]]:
+        """Yield the frames that show a part (H, W) of a frame, in order and with its masks.
+
+        `context` (H, W) is the rest of its object, which keeps the part from spreading.
+        """
+        graph = self.connect(progress)
+        fractions = measure_labels(graph.frames[idx], np.where(part, 1, 2 * context), 3).toarray()
+        _, is_part, is_context = fractions.T > 1 / 2
+        if not is_part.any():  # A part within a region cannot be followed.
+            return
+        track = graph.follow_change(idx, is_part, is_context if is_context.any() else None)
+        n_needed = max(track) + 1
+        pictures = progress("following a correction", islice(graph.read_pictures(), n_needed), n_needed)
+        for other, (picture, frame) in enumerate(zip(pictures, graph.frames, strict=False)):
+            if other in track:
+                labels = track[other].astype(np.int32).take(frame.graph.leaves)
+                yield other, frame.upsample(labels, picture) > 0
 
     def segment(self, idx: int, n_spixels: int) -> Superpixels:
         """Return the superpixels of a frame. They need only the frames around it, and not the graph."""
