@@ -6,7 +6,6 @@ the number of annotations, and the metrics. Metrics that need no annotation are 
 image. All other tables average groups of these rows.
 """
 
-import csv
 import json
 import math
 from collections import Counter
@@ -19,6 +18,7 @@ from scipy.integrate import trapezoid
 
 from lib.files.atomic import atomic_path
 from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, SPIXEL_METRICS, Metric
+from lib.outputs.spreadsheets import open_table
 from lib.runtime.defaults import BASE
 
 Row = dict[str, Any]
@@ -297,11 +297,9 @@ def write_text(path: Path, text: str) -> None:
 
 def write_csv(path: Path, rows: Sequence[Row]) -> None:
     """Write rows with numbers in full precision; None and missing values become empty cells."""
-    with atomic_path(path) as temporary, temporary.open("w", encoding="utf-8", newline="") as file:
-        columns = list(dict.fromkeys(name for row in rows for name in row))
-        writer = csv.DictWriter(file, columns, lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
+    columns = list(dict.fromkeys(name for row in rows for name in row))
+    with atomic_path(path) as temporary, open_table(temporary, columns, is_for_programs=True) as write_rows:
+        write_rows(rows)
 
 
 def to_json(value: Any, *, indent: int | None = None) -> str:

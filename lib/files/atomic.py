@@ -25,16 +25,29 @@ _LEFT_AFTER = 86_400  # seconds without a write: the process of a temporary file
 
 @contextmanager
 def atomic_path(path: Path) -> Iterator[Path]:
-    """Yield a temporary path next to `path`; rename it to `path` on success, remove it on failure.
+    """Yield a temporary path of `write_beside`, and rename it to `path` on success."""
+    with write_beside(path) as temporary:
+        yield temporary
+    try:
+        with name_failed_write(path):
+            temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+@contextmanager
+def write_beside(path: Path) -> Iterator[Path]:
+    """Yield a temporary path next to `path`, and remove its file on failure.
 
     The temporary name keeps the suffix, because writers choose the format by it. The content is on the disk
-    before the new name is, so a power cut leaves the old file or the new one. A failed write, for example on
-    a full disk, raises `RunError`.
+    when the block ends, so a power cut after a renaming leaves the old file or the new one. A failed write,
+    for example on a full disk, raises `RunError`.
     """
     temporary = path.with_name(f".{secrets.token_hex(4)}.partial-{os.getpid()}{path.suffix}")
-    with name_failed_write(path):
+    with name_failed_write(path), ExitStack() as on_failure:
         if path.is_dir():
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
+        on_failure.callback(temporary.unlink, missing_ok=True)
         try:
             yield temporary
             with temporary.open("r+b") as file:
@@ -43,15 +56,13 @@ def atomic_path(path: Path) -> Iterator[Path]:
                 except OSError as error:
                     if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # network drives that cannot wait
                         raise
-            temporary.replace(path)
         except OSError:  # NumPy and libtiff drop the cause, such as a full disk, which another write reveals
             with temporary.open("ab") as file:
                 file.write(bytes(2**20))
             raise
         except RunError as error:  # The writer has used this function too.
             raise RunError(str(error).replace(temporary.name, path.name)) from error
-        finally:
-            temporary.unlink(missing_ok=True)
+        on_failure.pop_all()
 
 
 @contextmanager

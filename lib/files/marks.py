@@ -1,9 +1,11 @@
 """Mark the pictures and label maps that this program writes, so that they are not taken for photos or labels.
 
 The mark of a label map names its pixels, and no longer fits once people have edited them: many programs keep
-it in the file.
+it in the file. Other formats get a seal, which holds a checksum of all bytes.
 """
 
+import base64
+import mmap
 import re
 import zlib
 from contextlib import suppress
@@ -20,7 +22,12 @@ SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
 PROPAGATED = "Propagated"
 PARTIAL = "Partial"  # This text marks a saved keyframe that lacks objects of its frame.
 KEYFRAME = "Keyframe"  # This one marks any saved keyframe. Another text holds its guessed pixels.
-_GUESSED = "Guessed"
+_GUESSED = "GuessedBits"
+_GUESSED_HEX = "Guessed"  # in version 1.23
+
+# A writer puts this text anywhere in its file, and `seal` replaces the zeros.
+BLANK_SEAL = f"{SOFTWARE} seal 00000000"
+_SEAL = re.compile(BLANK_SEAL.replace("00000000", "([0-9a-f]{8})").encode())
 
 _REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
@@ -65,7 +72,8 @@ def mark_mask(mask: Image.Image, kind: str) -> PngInfo:
 def mark_keyframe(mask: Image.Image, is_guessed: np.ndarray, *, is_partial: bool) -> PngInfo:
     """Return the marks of a keyframe, with the pixels (H, W) whose labels come from a propagation."""
     info = mark_mask(mask, KEYFRAME)
-    info.add_text(_GUESSED, np.packbits(is_guessed).tobytes().hex(), zip=True)
+    # Pillow rejects a compressed text of more than 1 MiB, so the bits are compressed instead of the text.
+    info.add_text(_GUESSED, base64.b64encode(zlib.compress(np.packbits(is_guessed).tobytes())))
     if is_partial:
         info.add_text(PARTIAL, _checksum(mask))
     return info
@@ -75,8 +83,12 @@ def read_guessed(file: Path) -> np.ndarray | None:
     """Return the guessed pixels (H, W) of a saved keyframe, unless somebody has edited it."""
     if not has_mark(file, KEYFRAME):
         return None
-    with suppress(KeyError, ValueError), Image.open(file) as image:  # An editor may drop or cut the text.
-        bits = np.unpackbits(np.frombuffer(bytes.fromhex(image.info[_GUESSED]), np.uint8))
+    with suppress(KeyError, ValueError, zlib.error), Image.open(file) as image:  # An editor may cut the text.
+        if _GUESSED_HEX in image.info:
+            packed = bytes.fromhex(image.info[_GUESSED_HEX])
+        else:
+            packed = zlib.decompress(base64.b64decode(image.info[_GUESSED]))
+        bits = np.unpackbits(np.frombuffer(packed, np.uint8))
         return bits[: image.height * image.width].reshape(image.height, image.width).astype(bool)
     return None
 
@@ -92,6 +104,33 @@ def has_mark(file: Path, kind: str) -> bool:
     with suppress(OSError, SyntaxError, ValueError, Image.DecompressionBombError), Image.open(file) as image:
         return kind in image.info and image.info[kind] == _checksum(image)
     return False
+
+
+def seal(file: Path) -> None:
+    """Fill in the `BLANK_SEAL` of a file, if it has one. The seal of a table is a second file."""
+    if file.suffix == ".csv":
+        seal_file_of(file).write_bytes(b"%08x" % zlib.crc32(file.read_bytes()))
+        return
+    with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        if (start := content.find(BLANK_SEAL.encode())) >= 0:
+            opened.seek(start + len(BLANK_SEAL) - 8)
+            opened.write(b"%08x" % zlib.crc32(content))
+
+
+def check_seal(file: Path) -> bool | None:
+    """Return whether a file is unchanged since it was sealed, or None if it has no seal."""
+    if seal_file_of(file).exists():
+        return seal_file_of(file).read_bytes() == b"%08x" % zlib.crc32(file.read_bytes())
+    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY) as content:
+        if (found := _SEAL.search(content)) is None:
+            return None
+        checksum, content[found.start(1) : found.end(1)] = found[1], b"00000000"
+        return checksum == b"%08x" % zlib.crc32(content)
+
+
+def seal_file_of(table: Path) -> Path:
+    """Return the hidden file with the checksum of a table."""
+    return table.with_name(f".{table.name}.seal")
 
 
 def _checksum(image: Image.Image) -> str:

@@ -14,7 +14,7 @@ from lib.files.pairing.kinds import VIDEO_SUFFIXES
 from lib.files.pairing.listing import NAME
 from lib.files.pairing.rule import find_nearest
 from lib.files.reading import is_tiff
-from lib.files.tiff_movies import count_frames, read_frames
+from lib.files.tiff_movies import read_frames, read_timing
 from lib.files.values import ARRAY_SUFFIXES, read_array, read_values, to_measurements
 from lib.files.videos import Video, open_video
 from lib.pipeline.preprocessing.scaling import show_image
@@ -55,7 +55,7 @@ def open_stack(
     timestamps, which may leave frames without an entry. For `name`, see `read_array`. Raises `InputError` if
     the file has another number of entries.
     """
-    if is_tiff(path) and (indices := _select(count_frames(path), n_frames, every, path)):
+    if is_tiff(path) and (indices := _select(read_timing(path)[0], n_frames, every, path)):
         maps = [frame.pixels for frame in read_frames(path, as_stored=True)]
         return [StackEntry(path, partial(np.asanyarray, maps[idx])) for idx in indices]
     if not is_video(path) and path.suffix.lower() != ".gif":

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
+from xml.etree import ElementTree
 
 import numpy as np
 from PIL import Image
@@ -15,6 +16,7 @@ from lib.files.palettes import log_lookup_table
 from lib.files.pillow import pixels_of
 from lib.files.reading import StoredImage, named_errors, turn
 from lib.files.tiff import choose_default_bands, describe_pixels, has_lookup_table
+from lib.files.units import to_seconds
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
@@ -27,12 +29,36 @@ _MAX_CHANNELS = 3
 _MIN_WIDTH = 16  # pixels; a shorter last axis without a name is not the width of a frame
 
 
-def count_frames(path: Path) -> int:
-    """Count the frames without decoding them. Raises `InputError` if the file is not a complete movie."""
+def read_timing(path: Path) -> tuple[int, np.ndarray | None]:
+    """Return the number of frames, and their times in seconds if ImageJ or OME metadata states them.
+
+    Raises `InputError` if the file is not a complete movie.
+    """
     from tifffile import TiffFile  # takes time to load
 
     with named_errors(path, "TIFF stack"), TiffFile(path) as tiff:
-        return sum(sizes.get("T", 1) for _, sizes in _find_parts(tiff))
+        n_frames = sum(sizes.get("T", 1) for _, sizes in _find_parts(tiff))
+        about = tiff.imagej_metadata or {}
+        times = np.arange(n_frames) * to_seconds(about.get("finterval"), about.get("tunit", "s"))
+        if tiff.is_ome:
+            times = _read_ome_times(tiff.ome_metadata, n_frames)
+    return n_frames, times if (np.diff(times) > 0).all() and np.isfinite(times).all() else None
+
+
+def _read_ome_times(metadata: str, n_frames: int) -> np.ndarray:
+    """Return the times of the planes, or else multiples of the interval; NaN if neither is stated."""
+    stacks = ElementTree.fromstring(metadata).findall(".//{*}Pixels")
+    if len(stacks) != 1:  # Nothing states the time between two stacks.
+        return np.full(n_frames, np.nan)
+    of_planes = {
+        plane.get("TheT"): to_seconds(plane.get("DeltaT"), plane.get("DeltaTUnit", "s"))
+        for plane in reversed(stacks[0].findall("{*}Plane"))  # The first channel counts.
+    }
+    times = np.array([of_planes.get(str(idx), np.nan) for idx in range(n_frames)])
+    if (np.diff(times) > 0).all():
+        return times - times[0]
+    interval = to_seconds(stacks[0].get("TimeIncrement"), stacks[0].get("TimeIncrementUnit", "s"))
+    return np.arange(n_frames) * interval
 
 
 def read_frames(path: Path, *, as_stored: bool = False) -> Iterator[StoredImage]:

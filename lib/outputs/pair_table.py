@@ -1,6 +1,5 @@
 """Write the files of each sample of a dataset to a table, in which the user can check the pairs."""
 
-import csv
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,11 +10,12 @@ from lib.datasets.folder import FolderDataset
 from lib.datasets.splits import find_splits
 from lib.files.atomic import atomic_path, prepare_out_dir
 from lib.files.pairing.places import folder_of
-from lib.outputs.spreadsheets import as_text
+from lib.outputs.spreadsheets import open_table
 
 logger = logging.getLogger(__name__)
 
 PAIR_TABLE = "pictures/pairs.csv"  # next to the preview of the ground truth
+_COLUMNS = "split", "video", "image", "ground_truth", "extra"
 
 
 def write_pairs(datasets: Mapping[str, Any], folder: Path, *, are_splits: bool) -> None:
@@ -30,13 +30,8 @@ def write_pairs(datasets: Mapping[str, Any], folder: Path, *, are_splits: bool) 
     if not rows:
         return
     prepare_out_dir((folder / PAIR_TABLE).parent)
-    with (
-        atomic_path(folder / PAIR_TABLE) as temporary,  # Excel needs a byte order mark to read UTF-8.
-        temporary.open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file,
-    ):
-        writer = csv.writer(file)
-        writer.writerow(["split", "video", "image", "ground_truth", "extra"])
-        writer.writerows(map(as_text, row) for row in rows)
+    with atomic_path(folder / PAIR_TABLE) as temporary, open_table(temporary, _COLUMNS) as write_rows:
+        write_rows(dict(zip(_COLUMNS, row, strict=True)) for row in rows)
     logger.info("files of each sample: %s", folder / PAIR_TABLE)
 
 

@@ -1,12 +1,33 @@
-"""Keep names in CSV files from being converted by a spreadsheet."""
+"""Write CSV files in which names stay text when a spreadsheet opens them."""
 
+import csv
 import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
 
 # A spreadsheet takes these names for a formula, a number, a date or a truth value.
 _MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 _NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
 
 
-def as_text(name: str) -> str:
-    """Put an apostrophe before a name that would be converted."""
-    return f"'{name}" if _NOT_TEXT.fullmatch(name) else name
+@contextmanager
+def open_table(
+    path: Path, columns: Sequence[str], *, is_for_programs: bool = False
+) -> Iterator[Callable[[Iterable[Mapping[str, Any]]], None]]:
+    """Yield a function that appends rows to a new CSV file. None and missing values become empty cells.
+
+    The file starts with the byte order mark that Excel needs to read UTF-8. A table that `is_for_programs`
+    has none, and keeps names that consist of digits, because they are IDs by which its rows are joined.
+    """
+
+    def to_cell(value: Any) -> Any:
+        is_name = isinstance(value, str) and not (is_for_programs and value.isdecimal())
+        return f"'{value}" if is_name and _NOT_TEXT.fullmatch(value) else value
+
+    encoding = "utf-8" if is_for_programs else "utf-8-sig"
+    with path.open("w", encoding=encoding, errors="backslashreplace", newline="") as file:
+        writer = csv.writer(file, lineterminator="\n" if is_for_programs else "\r\n")
+        writer.writerow(map(to_cell, columns))
+        yield lambda rows: writer.writerows([to_cell(row.get(name)) for name in columns] for row in rows)

@@ -16,9 +16,9 @@ from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import inherit_training_data, warn_of_training_images
+from lib.files.marks import PROPAGATED, mark_mask
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.training.data import prepare_data
-from lib.video.annotation.mask_files import write_mask
 from scenes import make_clip, make_scenes, write_scenes
 
 
@@ -118,7 +118,8 @@ def test_scores_on_unedited_propagated_masks_cause_a_warning(tmp_path, caplog):
         (tmp_path / split).mkdir()
         for name, frame, mask in zip(("cat", "dog"), *make_clip(2, start=start), strict=True):
             Image.fromarray(frame).save(tmp_path / split / f"{name}.jpg")
-            write_mask(Image.fromarray(mask), tmp_path / split / f"{name}.png")
+            image = Image.fromarray(mask)
+            image.save(tmp_path / split / f"{name}.png", pnginfo=mark_mask(image, PROPAGATED))
     Image.fromarray(np.roll(mask, 1)).save(tmp_path / "val/dog.png")
     prepare_data(FolderDataset(tmp_path / "train"), {"val": FolderDataset(tmp_path / "val")})
     assert re.findall(r"(\w+): the ground truth has (\d+) unedited propagated", caplog.text) == [("val", "1")]

@@ -81,8 +81,9 @@ def classify_images(
         text = "%s: touching objects %s; %d specks below %.1f pixels are not counted, see `min_object_area`"
         logger.info(text, classes.names[idx], effect, n_specks[idx], rule.min_area)
     if of_classes:
-        write_table(of_classes, out_dir / "classes.csv")
-        write_table(of_objects, out_dir / "objects.csv")
+        for name, tables in ("classes.csv", of_classes), ("objects.csv", of_objects):
+            with atomic_path(out_dir / name) as to:
+                write_table(tables, to)
         n_objects = sum(len(table["label"]) for table in of_objects.values())
         logger.info("%d objects are listed in %s", n_objects, out_dir / "objects.csv")
         text = "%d images classified; masks, overlays and classes.csv are in %s"

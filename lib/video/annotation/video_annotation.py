@@ -9,16 +9,14 @@ from numpy.typing import ArrayLike
 from PIL import Image
 
 from lib.files.atomic import own_folder
-from lib.files.pairing.sequences import name_frames
-from lib.files.videos import NEEDS_AV
 from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
 from lib.pipeline.preprocessing.image import Array, as_array
 from lib.pipeline.preprocessing.points import check_points
-from lib.runtime.errors import InputError, count_text, need
+from lib.runtime.errors import InputError, count_text
 from lib.runtime.memory import check_memory
 from lib.segmenter import Segmenter
 from lib.video.annotation.corrections import propagate_edits
-from lib.video.annotation.mask_files import choose_format, name_outputs, write_keyframes, write_results
+from lib.video.annotation.mask_folder import Keyframe, MaskFolder, choose_format
 from lib.video.annotation.source import VideoSource
 from lib.video.annotation.state import MAX_LABEL, Packed, State, pack
 from lib.video.discovery.motion import check_motion_channels
@@ -54,6 +52,8 @@ class VideoAnnotation:
     >>> int(annotation.propagate()[2, 120, 114])
     1
     """
+
+    _saved: frozenset[tuple[int, Packed]] = frozenset()  # the keyframes that this annotation has written
 
     def __init__(
         self,
@@ -248,23 +248,29 @@ class VideoAnnotation:
         ----------
         out_dir : str or Path
             The folder for `masks/`, `overlay.mp4`, `objects.csv`, and `keyframes/` with the edited frames.
-            A mask that somebody has made or edited is never overwritten.
+            It is rejected before any work if it holds the masks of another video, the keyframes of another
+            annotation, or a file that somebody has made or edited. A failed save changes nothing in it.
         progress : callable, optional
             See `propagate`.
         """
-        need("av", NEEDS_AV)
-        video, out_dir = self._source.video, Path(out_dir)
-        frames = video.files or name_frames(Path(video.name), len(video))
-        files, overlay = name_outputs(out_dir, Path(video.name), frames, annotations=[])
+        state, video = self._state, self._source.video
+        known = {(idx, mask) for idx, edit in state.edits.items() for mask in (edit.mask, state.shown[idx])}
+        known |= self._saved
+        folder = MaskFolder(Path(out_dir), video, is_known=lambda idx, mask: (idx, pack(mask)) in known)
         self._update(progress)
-        state, stored = self._state, choose_format(self._state.highest_label)
+        state, packed = self._state, self._state.keyframes
+        if state.found:  # Nothing reproduces these masks, so the frames are saved as they are.
+            packed = {idx: (state.shown[idx], frame.is_guessed) for idx, frame in state.edits.items()}
+        keyframes = (
+            (idx, Keyframe(mask.unpack(), is_guessed.unpack() > 0, is_partial=mask != state.shown[idx]))
+            for idx, (mask, is_guessed) in packed.items()
+        )
         results = zip(video.read(), (each.unpack() for each in state.shown), strict=True)
-        with own_folder(out_dir):
-            write_keyframes(state, stored, [out_dir / "keyframes" / file.name for file in files])
-            write_results(
-                _watch(progress)("writing the masks", results, len(self)), stored, video, files, overlay
-            )
-        return files
+        with own_folder(folder.folder):
+            watched = _watch(progress)("writing the masks", results, len(self))
+            folder.write(watched, choose_format(state.highest_label), keyframes)
+        self._saved |= {(idx, mask) for idx, (mask, _) in packed.items()}
+        return folder.masks
 
     @property
     def _state(self) -> State:

@@ -159,7 +159,7 @@ def test_the_script_reproduces_manual_work_from_the_saved_keyframes(empty, is_er
     np.testing.assert_array_equal(read_guessed(tmp_path / "out/keyframes/00003.png"), seen == before[3])
 
     write_frames(tmp_path / "clip", FRAMES)
-    options = [f"--labels={tmp_path}/out/keyframes", "--corrections", f"--partial_masks={not is_erased}"]
+    options = [f"--labels={tmp_path}/out/keyframes", "--corrections"]
     files = propagate_masks.main(
         [f"{tmp_path}/clip", *options, "--frame_gap=auto", f"--out_dir={tmp_path}/again"]
     )
@@ -284,3 +284,16 @@ def test_undoing_random_edits_restores_every_mask(shared, starts_found, edits):
         annotation.undo()
         np.testing.assert_array_equal(all_labels(annotation), masks)
         assert (annotation.objects, annotation.keyframes) == (objects, keyframes)
+
+
+def test_another_annotation_replaces_only_keyframes_that_it_repeats(tmp_path):
+    def annotate(frame, label):
+        annotation = VideoAnnotation(SEGMENTER, FRAMES[:2])
+        annotation.add_mask(frame, TRUTH[frame] == label, 1)
+        return annotation
+
+    annotate(0, 1).save(tmp_path)
+    annotate(0, 1).save(tmp_path)
+    for frame, label in (0, 2), (1, 1):
+        with pytest.raises(InputError, match=r"00000\.png"):
+            annotate(frame, label).save(tmp_path, progress=lambda *_: pytest.fail("The check comes first."))

@@ -98,13 +98,20 @@ def test_the_table_describes_the_masks(source):
     Image.fromarray(np.uint8(50 * TRUTH[0])).save("00000.png")
     masks, times = run("clip.mp4", source), open_video(Path("clip.mp4")).times
     with Path("propagated/objects.csv").open(encoding="utf-8-sig") as file:
-        rows = [{name: float(value) for name, value in row.items()} for row in csv.DictReader(file)]
+        rows = list(csv.DictReader(file))
+    assert [row.pop("mask") for row in rows] == [f"{int(row['frame']):05}.png" for row in rows]
+    rows = [{name: float(value) for name, value in row.items()} for row in rows]
     expected = []
     for idx, mask in enumerate(masks):
         for label in np.unique(mask)[1:]:
             y, x = np.nonzero(mask == label)
             row = {"frame": idx, "time": times[idx], "label": label, "area": len(x)}
-            row |= {"centroid_x": x.mean(), "centroid_y": y.mean(), "box_x": x.min(), "box_y": y.min()}
+            row |= {
+                "centroid_x": x.mean() + 0.5,
+                "centroid_y": y.mean() + 0.5,
+                "box_x": x.min(),
+                "box_y": y.min(),
+            }
             row |= {"box_width": np.ptp(x) + 1, "box_height": np.ptp(y) + 1}
             expected.append(pytest.approx(row, abs=0.01))
     assert len(rows) >= 8

@@ -231,23 +231,25 @@ def test_a_mask_that_is_edited_during_a_run_is_kept(monkeypatch, caplog):
         Image.fromarray(~MASKS[2]).save("out/masks/2.png")
         return image_rgb
 
-    monkeypatch.setattr("lib.video.annotation.mask_files.draw_masks", edit_the_last_mask)
+    monkeypatch.setattr("lib.video.annotation.mask_folder.draw_masks", edit_the_last_mask)
     np.testing.assert_array_equal(run()[2], ~MASKS[2])
     assert "2.png was edited during this run" in caplog.text
 
 
 @pytest.mark.slow
-def test_an_interrupted_run_leaves_nothing_of_the_run_before(monkeypatch):
+def test_an_interrupted_run_leaves_the_earlier_results_whole(monkeypatch):
     Image.fromarray(MASKS[0]).save("masks/0.png")
     run()
+    before = {file: file.read_bytes() for file in Path("out").rglob("*.*")}
+    Image.fromarray(~MASKS[0]).save("masks/0.png")
 
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("lib.video.annotation.mask_files.draw_masks", interrupt)
+    monkeypatch.setattr("lib.video.annotation.mask_folder.draw_masks", interrupt)
     with pytest.raises(KeyboardInterrupt):
         run()
-    assert [file.name for file in Path("out").rglob("*.*")] == ["0.png"]
+    assert {file: file.read_bytes() for file in Path("out").rglob("*.*")} == before
 
 
 @pytest.mark.slow
@@ -274,8 +276,8 @@ def test_labels_that_would_look_black_get_a_palette():
         ("1.png", MASKS[0, :30], ["--labels=masks"], "96x30"),
         ("first.png", MASKS[0], ["--labels=masks/first.png"], "from 0.png to 2.png"),
         ("7.png", MASKS[0], ["--labels=masks"], "7.png"),
-        ("1.png", MASKS[0], ["--labels=masks", "--out_dir=."], "an annotation"),
-        ("1.png", MASKS[0], ["--labels=masks/0.png", "--corrections=masks", "--out_dir=."], "an annotation"),
+        ("1.png", MASKS[0], ["--labels=masks", "--out_dir=."], "an input"),
+        ("1.png", MASKS[0], ["--labels=masks/0.png", "--corrections=masks", "--out_dir=."], "an input"),
         ("1.png", MASKS[0], ["--labels=masks", "--corrections=missing"], "missing"),
         ("1.png", FRAMES[1], ["--labels=masks"], "not a mask"),
     ],
