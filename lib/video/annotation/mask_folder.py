@@ -164,9 +164,7 @@ def check_video(folder: Path, video: Video) -> None:
     else:
         is_same = _fits_results(masks, folder / "overlay.mp4", video)
     if not is_same:
-        raise InputError(
-            f"{folder} holds the masks of another video than {video.name}; choose another `out_dir`"
-        )
+        raise InputError(f"{folder} holds the masks of another video; choose another `out_dir`")
 
 
 def _fits_record(file: Path, video: Video) -> bool:

@@ -164,7 +164,8 @@ def test_the_script_reproduces_manual_work_from_the_saved_keyframes(empty, is_er
         [f"{tmp_path}/clip", *options, "--frame_gap=auto", f"--out_dir={tmp_path}/again"]
     )
     np.testing.assert_array_equal([Image.open(file) for file in files], saved)
-    assert (tmp_path / "again/objects.csv").read_text() == (tmp_path / "out/objects.csv").read_text()
+    table = (tmp_path / "out/objects.csv").read_text().replace(",0000", ",")  # The frames are 0.png to 6.png.
+    assert (tmp_path / "again/objects.csv").read_text() == table
 
 
 def test_clicking_an_object_out_of_its_own_keyframe_ends_it_there(empty):

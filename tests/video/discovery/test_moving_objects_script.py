@@ -123,11 +123,11 @@ def test_the_table_describes_the_masks(source):
     [
         (["--moving_objects"], True),
         (["--moving_objects", "--frame_gap=1"], False),
-        (["--labels=0.png"], False),
+        (["--labels=0.png"], True),
         (["--labels=0.png", "--frame_gap=auto"], True),
     ],
 )
-def test_only_the_search_chooses_its_gap_by_default(options, is_chosen, caplog):
+def test_the_gap_is_chosen_by_default(options, is_chosen, caplog):
     Image.fromarray(np.uint8(TRUTH[0])).save("0.png")
     with caplog.at_level(logging.INFO):
         run("clip", *options)

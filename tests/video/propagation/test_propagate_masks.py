@@ -113,7 +113,7 @@ def test_a_second_run_replaces_only_unedited_masks(capsys):
     Image.fromarray(MASKS[0]).save("masks/0.png")
     np.testing.assert_array_equal(run(), run())
     Image.fromarray(~MASKS[1]).save("out/masks/1.png")
-    assert "may be an annotation" in fails_with(propagate_masks.main, ARGV, capsys)
+    assert "not an unedited result" in fails_with(propagate_masks.main, ARGV, capsys)
     np.testing.assert_array_equal(Image.open("out/masks/1.png"), ~MASKS[1])
 
 
