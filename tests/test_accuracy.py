@@ -57,7 +57,7 @@ def read_rider():
     return frame, (estimate_flow(frame, following), estimate_flow(frame, previous)), horse
 
 
-@pytest.mark.parametrize(("name", "expected"), [("fast", [0.892, 0.381]), ("base", [0, 0])])
+@pytest.mark.parametrize(("name", "expected"), [("fast", [0.892, 0.381]), ("base", [0.911, 0.290])])
 def test_real_image(name, expected):
     found = score(load(name)(data.coffee(), 200), ["explained_variation", "compactness"])
     assert found == pytest.approx(expected, abs=TOLERANCE)

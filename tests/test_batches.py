@@ -56,7 +56,6 @@ def test_a_shuffled_batch_gives_each_image_the_same_superpixels(order, height, w
         ("fast_flow", "flow"),
         ("composite", "flow"),
         ("gated_flow", "flow"),
-        ("gated_depth", "extra"),
     ],
 )
 def test_a_batch_equals_its_images_one_by_one(model, name):

@@ -14,7 +14,7 @@ from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.pipeline.regions.connectivity import find_components
 from lib.runtime.defaults import SHIPPED_WEIGHTS
-from lib.runtime.pipeline_settings import HALF_RESOLUTION, IGNORED_SETTINGS, PipelineSettings
+from lib.runtime.pipeline_settings import HALF_RESOLUTION, PipelineSettings
 from ssn_superpixels import Segmenter, load_model, shipped_weights, superpixels
 
 IMAGE = coffee()[60:317, 150:451]  # 257x301: odd sides, and just large enough to be halved
@@ -47,7 +47,10 @@ def test_the_default_model_is_fast(regions):
 
 
 def test_checkpoints_state_their_resolution():
-    unused = {name: getattr(HALF_RESOLUTION, name) for name in ("thin_width", *IGNORED_SETTINGS)}
+    unused = {
+        name: getattr(HALF_RESOLUTION, name)
+        for name in ("thin_width", "dissolves_only_lines", "min_dissolved_width")
+    }
     assert load_model("fast").model.pipeline._replace(**unused) == HALF_RESOLUTION
     assert load_model("fast_flow").model.pipeline.downsampling == 2
     assert load_model("base").model.pipeline == PipelineSettings()

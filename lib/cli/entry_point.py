@@ -16,6 +16,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+import torch
+from PIL import Image
+from tqdm import tqdm
+
 from lib.cli.types import BOOL
 from lib.networks import find_added_files
 from lib.runtime import ranks
@@ -28,21 +32,16 @@ from lib.runtime.errors import (
     is_out_of_memory,
 )
 from lib.runtime.importing import PACKAGE, SCRIPTS
+from lib.runtime.memory import keep_freed_memory
 from lib.runtime.notices import RESULT, current_file, is_new, quiet, silence_readers
 from lib.runtime.ranks import is_first_rank, joined_ranks
 from lib.runtime.signals import Stop, stop_flag
+from ssn_superpixels import __version__
 
 REPO_ROOT = Path(__file__).resolve().parents[2]
 
-# The packages of requirements.txt, by the names under which they are imported.
-_REQUIREMENTS = {"skimage": "scikit-image", "sklearn": "scikit-learn", "PIL": "pillow", "yaml": "pyyaml"}
-_REQUIREMENTS |= {"cv2": "opencv-python-headless"} | {
-    name: name
-    for name in (
-        *("torch", "numpy", "scipy", "tifffile", "shapely", "filelock", "h5py", "tqdm"),
-        *("dask", "distributed", "rasterio", "matplotlib", "av", "huggingface_hub"),
-    )
-}
+# The optional packages that a feature may import during a run, by the names under which they are imported.
+_OPTIONAL = {"cv2": "opencv-python-headless", "matplotlib": "matplotlib", "sklearn": "scikit-learn"}
 
 # Options that people know from other programs.
 _NAMES_ELSEWHERE = {"n_segments": "nspix", "n_superpixels": "nspix", "weights": "base_model_weights"}
@@ -135,7 +134,8 @@ class Parser(argparse.ArgumentParser):
                 "--help_all", action=_ShowAllOptions, nargs=0, help=help, default=argparse.SUPPRESS
             )
         help = "print the versions and exit"
-        self.add_argument("--version", action=_ShowVersions, nargs=0, help=help, default=argparse.SUPPRESS)
+        versions = f"{PACKAGE} {__version__}, torch {torch.__version__}"
+        self.add_argument("--version", action="version", version=versions, help=help)
         help = "log only results, warnings and errors, and hide progress bars"
         self.add_argument("--quiet", help=help, default=argparse.SUPPRESS, **BOOL)
 
@@ -192,16 +192,6 @@ class _ShowAllOptions(argparse.Action):
         parser.exit()
 
 
-class _ShowVersions(argparse.Action):
-    def __call__(self, parser, namespace, values, option_string=None) -> None:
-        import torch
-
-        from ssn_superpixels import __version__
-
-        print(f"ssn_superpixels {__version__}, torch {torch.__version__}")
-        parser.exit()
-
-
 class _HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
     def _get_help_string(self, action: argparse.Action) -> str:
         # Avoids "(default: None)" if an option is required or its help states the default.
@@ -224,8 +214,6 @@ class _OutputHandler(logging.StreamHandler):
     """
 
     def emit(self, record: logging.LogRecord) -> None:
-        from tqdm import tqdm  # takes time to load
-
         if quiet.is_set() and record.levelno < RESULT:
             return
         message = with_options(record.getMessage()).encode("utf-8", "backslashreplace")
@@ -253,10 +241,6 @@ def run(main: Callable[[], object]) -> NoReturn:
     warnings.simplefilter("always", append=True)  # Python would show a warning only for the first file.
     status = 0
     try:
-        from PIL import Image
-
-        from lib.runtime.memory import keep_freed_memory
-
         keep_freed_memory()
         silence_readers()
         Image.MAX_IMAGE_PIXELS = None  # images of satellites are large
@@ -271,11 +255,9 @@ def run(main: Callable[[], object]) -> NoReturn:
             traceback.print_exception(error.__cause__ or error)
         status = _report("; ".join([str(error) or type(error).__name__, *getattr(error, "__notes__", ())]), 2)
     except ModuleNotFoundError as error:
-        if error.name not in _REQUIREMENTS:
+        if error.name not in _OPTIONAL:
             raise
-        requirements = REPO_ROOT / "requirements.txt"  # only in a checkout
-        needed = f"-r {requirements}" if requirements.exists() else _REQUIREMENTS[error.name]
-        status = _report(f"the package {error.name} is missing: pip install {needed}", 2)
+        status = _report(f"the package {error.name} is missing: pip install {_OPTIONAL[error.name]}", 2)
     except RunError as error:
         status = _report(str(error), 1)
     except (MemoryError, RuntimeError) as error:

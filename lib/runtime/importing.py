@@ -40,8 +40,7 @@ def prefix_imports(source: str, path: str = "<string>") -> str:
     Text is only inserted, at the positions that the parser gives, so line numbers and strings stay the same.
     """
     lines = source.encode().splitlines(keepends=True)  # Columns count the bytes of UTF-8.
-    tree = ast.parse(source, path)
-    nodes = ast.walk(tree) if "import_module" in source else _walk_statements(tree)
+    nodes = _walk_statements(ast.parse(source, path))
     insertions = [each for node in nodes for each in _find_insertions(node, lines)]
     for line, column, text in sorted(insertions, reverse=True):
         lines[line - 1] = lines[line - 1][:column] + text.encode() + lines[line - 1][column:]
@@ -69,17 +68,6 @@ def _find_insertions(node: Any, lines: Sequence[bytes]) -> Iterator[tuple[int, i
             if alias.asname is None:  # The statement no longer binds the short name.
                 binding = f"; from {PACKAGE} import {alias.name.partition('.')[0]}"
                 yield node.end_lineno or 0, node.end_col_offset or 0, binding
-    elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
-        for argument in (*node.args, *(each.value for each in node.keywords)):
-            if _is_short(_leading_text(argument)):
-                yield argument.lineno, argument.col_offset, f'"{PACKAGE}." + '
-
-
-def _leading_text(node: ast.expr) -> object:
-    """Return the literal that an expression such as `"lib." + name` or `f"lib.{name}"` starts with."""
-    if isinstance(node, ast.BinOp):
-        return _leading_text(node.left)
-    return getattr(node.values[0] if isinstance(node, ast.JoinedStr) and node.values else node, "value", None)
 
 
 def _is_short(name: object) -> bool:

@@ -104,7 +104,7 @@ def run(main):
         (InputError("5 is too many", parameter="n_spixels"), 2, "--nspix 5 is too many"),
         (FileNotFoundError(2, "No such file", "x.txt"), 2, "[Errno 2] No such file: 'x.txt'"),
         (RunError("lower `batch_size`"), 1, "lower --batchsize"),
-        (ModuleNotFoundError("No module", name="tqdm"), 2, "the package tqdm is missing: pip install -r"),
+        (ModuleNotFoundError("No module", name="cv2"), 2, "the package cv2 is missing: pip install opencv"),
         (MemoryError(), 1, "out of memory; lower --batchsize, use smaller images"),
         (torch.OutOfMemoryError("CUDA out of memory. Tried"), 1, "out of memory; lower --batchsize, use"),
         (RuntimeError("DataLoader worker (pid 5) is killed"), 1, "a worker process crashed or was killed;"),
@@ -156,17 +156,6 @@ def test_version(capsys):
 def start(program, stdout=subprocess.PIPE, **options):
     options = {"cwd": cli.REPO_ROOT, "stdout": stdout, "stderr": subprocess.PIPE, "text": True, **options}
     return subprocess.run([sys.executable, "-c", program], **options)
-
-
-@pytest.mark.slow
-def test_all_scripts_answer_before_pytorch_is_loaded():
-    scripts = sorted(path.stem for path in cli.REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
-    assert len(scripts) == 17
-    done = start(
-        f"import importlib, sys\nfor name in {scripts}: importlib.import_module(name).build_parser()\n"
-        "print({'torch', 'numpy', 'skimage', 'h5py', 'gradio'} & set(sys.modules))"
-    )
-    assert done.stdout == "set()\n", done.stderr
 
 
 @pytest.mark.slow

@@ -84,9 +84,7 @@ def test_help_gives_the_values_of_the_recipes(monkeypatch, capsys):
     assert "recipes set 6 in cpu, 16 in gpu, 8 in videos, 5 in folder (default: 6)" in text
     assert "12000 in gpu, an automatic value in videos/folder (default: 500000)" in text
     assert "--teacher" not in text
-    assert "recipes set contour in cpu/gpu" in read_help(
-        "train_base_model", monkeypatch, capsys, "--help_all"
-    )
+    assert "recipes set fast in cpu/gpu" in read_help("train_base_model", monkeypatch, capsys, "--help_all")
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ def test_pretrained_flow_model_on_davis(davis_root, count_seen):
 
 @pytest.mark.slow
 def test_copies_and_derived_models_inherit_the_training_data(bsds_root, base_weights, tmp_path, count_seen):
-    dataset, copied = BSDSDataset(bsds_root, "val"), shutil.copy(SHIPPED_WEIGHTS["base"], tmp_path)
+    dataset, copied = BSDSDataset(bsds_root, "val"), shutil.copy(SHIPPED_WEIGHTS["fast"], tmp_path)
     assert count_seen(copied, dataset) == 3
     assert count_seen(base_weights, dataset) == 0
     add_entries(base_weights, {"training_data": inherit_training_data([None, "none", copied])})

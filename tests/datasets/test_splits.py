@@ -102,7 +102,7 @@ def test_only_some_splits(sizes, trained, evaluated):
     write_dataset(sizes)
     train_set, val_set = open_training_sets(options(), None)
     assert sorted(markers(train_set) + markers(val_set)) == trained
-    assert markers(open_without_test_split(options(), None)) == trained
+    assert markers(open_without_test_split(options())) == trained
     args = eval_base_model.build_parser().parse_args(["--data_root=data"])
     assert markers(eval_base_model.open_set(args, "data_root").dataset) == evaluated
 

@@ -10,7 +10,6 @@ from PIL import Image
 
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.sources import Sources, read_inputs
-from lib.files.geotiff import read_each_band
 from lib.files.images import ImageReader, is_image, read_image
 from lib.files.values import read_bands
 from lib.runtime.errors import InputError
@@ -40,7 +39,7 @@ WRITERS = {
 def test_all_bands_are_measured_and_unused_ones_are_named(tmp_path, caplog, kind, window):
     WRITERS[kind](path := tmp_path / "a.tif")
     np.testing.assert_array_equal(list(read_bands(path, window).values()), VALUES[:, *(window or ())])
-    assert list(dict(read_each_band(path))) == [1, 2, 3, 4]
+    assert list(read_bands(path)) == [1, 2, 3, 4]
     assert not caplog.text
     ImageReader().read(path, window)
     assert "select others with `bands`, or add them with `extra_bands`" in caplog.text

@@ -9,10 +9,11 @@ from PIL import Image
 
 from helpers import write_geotiff
 from lib.datasets.channels import ChannelFiles
+from lib.files import gdal
 from lib.files.gdal import PIXELS, Georeference, check_same_place, is_geotiff, read_georeference
-from lib.files.geotiff import read_each_band, read_geotiff, to_label_geotiff
+from lib.files.geotiff import to_label_geotiff
 from lib.files.images import ImageReader, read_image_shape, read_mask
-from lib.files.values import read_values
+from lib.files.values import read_bands, read_values
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
@@ -33,18 +34,25 @@ def make_bands(n_bands, dtype=np.uint16):
     return np.random.default_rng(0).integers(1, 200, (*SHAPE, n_bands)).astype(dtype)
 
 
+def read_colors(path, bands=None):
+    """Return the stored values of the bands that are segmented, masked where they have no data."""
+    with gdal.open_raster(path) as file:
+        stored = gdal.read_colors(file, bands)
+    return stored.pixels[..., :-1] if stored.has_opacity else stored.pixels
+
+
 def test_bands_and_place(path):
     values = make_bands(100)
     write_geotiff(path, values, crs="EPSG:2056", transform=TURNED, compress="lzw")
-    image = read_geotiff(path, bands=(99, 1, 50))
-    np.testing.assert_array_equal(image.pixels, values[..., [98, 0, 49]])
-    assert not np.ma.is_masked(image.pixels)
-    assert rasterio.CRS.from_wkt(image.georeference.crs) == rasterio.CRS.from_epsg(2056)
+    image, georeference = ImageReader(bands=(99, 1, 50)).read(path), read_georeference(path)
+    np.testing.assert_array_equal(image.colors, values[..., [98, 0, 49]])
+    assert image.has_data is None
+    assert rasterio.CRS.from_wkt(georeference.crs) == rasterio.CRS.from_epsg(2056)
     corners = np.array([[0, 0], [31, 20], [3, 7]])
     x, y = rasterio.transform.xy(TURNED, corners[:, 1], corners[:, 0], offset="ul")
-    np.testing.assert_allclose(image.georeference.place(corners), np.stack([x, y], axis=1))
-    assert image.georeference.pixel_area == pytest.approx(100)
-    numbers, bands = zip(*read_each_band(path), strict=True)
+    np.testing.assert_allclose(georeference.place(corners), np.stack([x, y], axis=1))
+    assert georeference.pixel_area == pytest.approx(100)
+    numbers, bands = zip(*read_bands(path).items(), strict=True)
     assert numbers == tuple(range(1, 101))
     np.testing.assert_array_equal(np.stack(bands, axis=2), values)
 
@@ -56,11 +64,11 @@ def test_an_orthophoto_with_nodata_0_keeps_pure_colours(path, dtype):
     values[6, :, 1:] = values[7, :, 0] = 0
     write_geotiff(path, values, photometric="rgb", nodata=0, **UTM)
     is_empty = np.arange(20) < 4
-    image = read_geotiff(path)
-    np.testing.assert_array_equal(image.pixels.data, values)
-    np.testing.assert_array_equal(image.pixels.mask, np.broadcast_to(is_empty[:, None, None], values.shape))
+    np.testing.assert_array_equal(
+        ~ImageReader().read(path).has_data, np.broadcast_to(is_empty[:, None], SHAPE)
+    )
     np.testing.assert_array_equal(ImageReader().read(path).colors[4:], values[4:])
-    for band, pixels in read_each_band(path):
+    for band, pixels in read_bands(path).items():
         np.testing.assert_array_equal(pixels.data, values[..., band - 1])
         np.testing.assert_array_equal(pixels.mask, np.broadcast_to(is_empty[:, None], SHAPE))
 
@@ -73,7 +81,7 @@ def test_nodata_of_single_bands(path):
     np.testing.assert_array_equal(image.has_data[:, 0], np.arange(20) != 4)
     np.testing.assert_array_equal(image.colors[7:], values[7:, :, [3, 1, 0]])
     assert image.colors[image.has_data].min() >= 0
-    for band, pixels in read_each_band(path):
+    for band, pixels in read_bands(path).items():
         np.testing.assert_array_equal(pixels.mask, values[..., band - 1] == -9999)
 
 
@@ -93,24 +101,24 @@ def test_opacity_masks_unless_it_is_chosen(path, nodata):
     roles = ["red", "green", "blue", "alpha"]
     write_geotiff(path, values, photometric="rgb", alpha="yes", roles=roles, nodata=nodata, **UTM)
     expected = np.repeat(values[..., 3:] == 0, 3, axis=2)
-    np.testing.assert_array_equal(read_geotiff(path).pixels.mask, expected)
-    chosen = read_geotiff(path, bands=(4,)).pixels
+    np.testing.assert_array_equal(read_colors(path).mask, expected)
+    chosen = read_colors(path, bands=(4,))
     np.testing.assert_array_equal(chosen.data, values[..., 3:])
     assert not np.ma.is_masked(chosen)
-    assert [band for band, _ in read_each_band(path)] == [1, 2, 3]
+    assert [band for band, _ in read_bands(path).items()] == [1, 2, 3]
 
 
 def test_names_and_palettes(path):
     values = make_bands(5, np.uint8)
     write_geotiff(path, values, roles=["blue", "green", "undefined", "red", "undefined"], **UTM)
-    np.testing.assert_array_equal(read_geotiff(path).pixels, values[..., [3, 1, 0]])
+    np.testing.assert_array_equal(read_colors(path), values[..., [3, 1, 0]])
     write_geotiff(path, values, photometric="minisblack", **UTM)
     with pytest.raises(InputError, match=r"a\.tif has 5 bands; select three"):
         ImageReader().read(path)
     write_geotiff(path, values[..., :1], nodata=7, photometric="palette", **UTM)
     with rasterio.open(path, "r+") as file:
         file.write_colormap(1, {index: (index, 255 - index, 9) for index in range(256)})
-    pixels = read_geotiff(path).pixels
+    pixels = read_colors(path)
     expected = np.stack([values[..., 0], 255 - values[..., 0], np.full(SHAPE, 9)], axis=2)
     np.testing.assert_array_equal(pixels.data, expected)
     np.testing.assert_array_equal(pixels.mask[..., 0], values[..., 0] == 7)
@@ -120,7 +128,7 @@ def test_a_mask_inside_a_file(path):
     mask = np.arange(31) < np.arange(20)[:, None]
     with rasterio.Env(GDAL_TIFF_INTERNAL_MASK=True):
         write_geotiff(path, make_bands(3, np.uint8), photometric="rgb", mask=mask)
-    np.testing.assert_array_equal(read_geotiff(path).pixels.mask[..., 2], ~mask)
+    np.testing.assert_array_equal(read_colors(path).mask[..., 2], ~mask)
     assert read_georeference(path) == PIXELS
 
 

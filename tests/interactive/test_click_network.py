@@ -105,14 +105,6 @@ def test_other_weights_apply_to_their_selector_alone(regions, tmp_path):
             regions.selector(weights=wrong)
 
 
-def test_the_stored_click_settings_are_ignored(regions):
-    settings = regions.graph.settings._replace(
-        click_color_weight=99, click_vote_offset=9, n_click_iterations=0
-    )
-    selector = ObjectSelector(regions.graph._replace(settings=settings), IMAGE)
-    np.testing.assert_array_equal(selector.add(CENTERS[0]), regions.select(CENTERS[0]))
-
-
 @pytest.mark.parametrize(("kind", "reached"), [(None, [0]), ("learned", [0]), ("motion", [0, 2])])
 def test_only_flow_carries_a_click_across_a_narrow_gap(segmenter, kind, reached):
     stripes = np.digitize(np.indices(LABELS.shape)[1], [40, 48, 80, 120])

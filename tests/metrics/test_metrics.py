@@ -7,8 +7,8 @@ from itertools import product
 import numpy as np
 import pytest
 
-from lib.metrics import METRICS, score_label_maps
-from lib.metrics.definitions import PAIR_METRICS, REPORTED_METRICS
+from lib.metrics import score_label_maps
+from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, REPORTED_METRICS
 from lib.metrics.label_map import VOID
 from lib.metrics.video import VIDEO_METRICS, VideoMetrics
 
@@ -17,7 +17,7 @@ LABELS = np.array([[0, 0, 1, 1, 1], [0, 0, 1, 1, 1]], dtype=np.int64)
 GREY = np.full((2, 5, 3), 90, dtype=np.uint8)
 
 
-def score(labels, gt_labels, image_rgb=None, metrics=tuple(METRICS)):
+def score(labels, gt_labels, image_rgb=None, metrics=tuple(ALL_METRICS)):
     """Compute metrics of a label map against one annotation, by name."""
     if image_rgb is None:
         image_rgb = np.random.default_rng(0).integers(0, 256, (*labels.shape, 3), dtype=np.uint8)

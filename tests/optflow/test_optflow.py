@@ -137,22 +137,22 @@ def test_flow_of_two_frames_has_the_layout_of_opencv():
         estimate_flow(first, second[:100])
 
 
-@pytest.mark.parametrize("has_checksum", [True, False])
-def test_flow_of_another_video_is_not_kept(tmp_path, has_checksum):
-    """Both videos have the same name and length. Files of earlier versions have no checksum."""
+def test_flow_of_another_video_is_not_kept(tmp_path):
+    """Both videos have the same name and length."""
     left, right = (tmp_path / side / "images" for side in ("left", "right"))
     for folder, dx in ((left, 2), (right, -2)):
         folder.parent.mkdir()
         write_frames(folder, translated_frames(2, 0, dx))
     argv = [f"--out_dir={tmp_path}", "--video_name=clip", "--frames"]
     (report,) = estimate_optflow.main([*argv, str(left)])
-    if not has_checksum:
-        with h5py.File(report.path, "r+") as file:
-            del file.attrs[estimate_optflow.CHECKSUM]
     moved = left.parent.rename(tmp_path / "moved") / "images"
     assert estimate_optflow.main([*argv, str(moved)])[0].existed
     with pytest.raises(InputError, match="exists, made from another video"):
         estimate_optflow.main([*argv, str(right)])
+    with h5py.File(report.path, "r+") as file:
+        del file.attrs[estimate_optflow.CHECKSUM]
+    with pytest.raises(InputError, match="exists, made without a checksum"):
+        estimate_optflow.main([*argv, str(moved)])
 
 
 def test_flow_of_single_images(clip, tmp_path):

@@ -11,7 +11,7 @@ import inference_base_model
 from helpers import fails_with, make_quadrants, write_geotiff
 from lib.files.gdal import PIXELS, Georeference
 from lib.files.reading import turn
-from lib.outputs.geopackage import to_polygon_layer
+from lib.outputs.geopackage import describe_superpixels, write_polygons
 from lib.runtime.errors import InputError
 from ssn_superpixels import Segmenter
 
@@ -42,8 +42,8 @@ def test_polygons_and_their_statistics(tmp_path, georeference, tolerance):
     image_rgb, _ = make_quadrants()
     superpixels = Segmenter.from_checkpoint("none")(image_rgb, 24)
     values = np.ma.masked_less(image_rgb[..., 0].astype(float), 60)
-    layer = to_polygon_layer(superpixels, [(3, values)], georeference, tolerance=tolerance)
-    (tmp_path / "a.gpkg").write_bytes(layer)
+    layer = describe_superpixels(superpixels, [(3, values)], georeference, tolerance=tolerance)
+    write_polygons(tmp_path / "a.gpkg", [layer], georeference.crs, None)
     crs, polygons, fields = read_polygons(tmp_path / "a.gpkg")
     assert crs == (None if georeference == PIXELS else "EPSG:32633")
     assert list(fields) == ["label", "n_pixels", "area", "mean_3", "std_3"]
@@ -64,7 +64,7 @@ def test_too_many_bands_are_rejected():
     superpixels = Segmenter.from_checkpoint("none")(image_rgb, 24)
     bands = [(band, image_rgb[..., 0]) for band in range(1000)]
     with pytest.raises(InputError, match="statistics of about 1000 bands"):
-        to_polygon_layer(superpixels, bands)
+        describe_superpixels(superpixels, bands, PIXELS, tolerance=0)
 
 
 def test_scene_of_a_hundred_bands(tmp_path, monkeypatch):

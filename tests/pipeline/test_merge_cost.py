@@ -1,6 +1,5 @@
 """The default cost of a merge follows the formula in docs/method.md, and users can replace it."""
 
-import warnings
 
 import numpy as np
 import pytest
@@ -76,20 +75,3 @@ def test_an_evaluation_records_a_given_cost():
 def test_an_invalid_cost_is_rejected(cost, message):
     with pytest.raises(InputError, match=f"`merge_cost` .*{message}"):
         Segmenter.from_checkpoint("none", merge_cost=cost)(IMAGE, 20)
-
-
-def test_changed_settings_without_an_effect_give_a_warning():
-    changes = {
-        "small_area": 0.0,
-        "thin_width": 5.0,
-        "dissolves_only_lines": False,
-        "min_dissolved_width": 3.0,
-    }
-    for name, unused in {"fast": list(changes), "base": []}.items():
-        segmenter = Segmenter.from_checkpoint(name)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            segmenter(IMAGE, 20)
-            segmenter.model.pipeline = segmenter.model.pipeline._replace(**changes)
-            segmenter(IMAGE, 20)
-        assert [str(each.message).split("`")[1] for each in caught] == [f"pipeline.{key}" for key in unused]

@@ -492,7 +492,6 @@ def test_objects_have_the_given_scale_a_border_flag_and_the_colors_of_the_overla
         *(2 * [("class 7", "True")]),
         ("class 14", "False"),
     ]
-    assert list(rows[0])[-3:] == ["area_unit", "area_um2", "touches_border"]
     assert all(float(row["area_um2"]) == int(row["n_pixels"]) / 16 for row in rows)
     overlay = np.asarray(Image.open("classes/overlays/a.png")).reshape(-1, 3).tolist()
     features = json.loads(Path("classes/outlines/a.geojson").read_text())["features"]

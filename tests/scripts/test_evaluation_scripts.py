@@ -52,20 +52,14 @@ def test_several_methods_side_by_side(base_argv, base_weights, tmp_path, caplog)
 
 
 def test_result_files_name_the_checkpoint(base_argv, base_weights, tmp_path):
-    argv = ["--base_model_weights=base", "--compare", "grid", f"mine={base_weights}", "--nspix=24"]
+    argv = ["--base_model_weights=fast", "--compare", "grid", f"mine={base_weights}", "--nspix=24"]
     eval_base_model.main([*base_argv, *argv, "--metrics=asa", f"--out_dir={tmp_path}"])
-    expected = {"base": "base", "grid": "", "mine": str(base_weights)}
+    expected = {"base": "fast", "grid": "", "mine": str(base_weights)}
     with open(tmp_path / "summary.csv") as file:
         assert {row["method"]: row["model"] for row in csv.DictReader(file)} == expected
     summaries = json.loads((tmp_path / "results.json").read_text())["summaries"]
     assert {row["method"]: row["model"] or "" for row in summaries} == expected
-    assert len(re.findall(r"^\| base +\| small ", (tmp_path / "summary.md").read_text(), re.M)) == 2
-
-
-def test_csv_files_keep_their_columns_without_a_pretrained_model(base_argv, base_weights, tmp_path):
-    eval_base_model.main([*base_argv, "--nspix=24", "--metrics=asa", f"--out_dir={tmp_path}"])
-    assert "model" not in (tmp_path / "summary.csv").read_text().splitlines()[0]
-    assert json.loads((tmp_path / "results.json").read_text())["summaries"][0]["model"] == str(base_weights)
+    assert len(re.findall(r"^\| base +\| fast ", (tmp_path / "summary.md").read_text(), re.M)) == 2
 
 
 @pytest.mark.parametrize(("seconds", "n_lines"), [(60, 0), (0, 1)])
@@ -87,11 +81,10 @@ def test_the_table_names_the_model_and_the_files_keep_its_key(base_argv, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("newer", [{"tiny_fraction", "rim_fraction"}, {"rim_fraction"}], ids=len)
-def test_resumed_run_keeps_the_defaults_of_its_version(bsds_root, tmp_path, newer):
-    """Earlier versions had another default model, and fewer metrics."""
+def test_resumed_run_keeps_its_metrics(bsds_root, tmp_path, newer):
     argv = [f"--bsds_root={bsds_root}", "--nspix=24", "--nworkers=0", f"--out_dir={tmp_path / 'o'}"]
     metrics = [name for name in REPORTED_METRICS if name not in newer]
-    ((whole,),) = eval_base_model.main([*argv, "--base_model_weights=base", "--metrics", *metrics]).values()
+    ((whole,),) = eval_base_model.main([*argv, "--metrics", *metrics]).values()
     journal = tmp_path / "o/scores.jsonl"
     journal.write_text("".join(journal.read_text().splitlines(keepends=True)[:-1]))
     ((resumed,),) = eval_base_model.main([*argv, "--resume"]).values()

@@ -1,8 +1,6 @@
 """The two inference scripts, from the command line to the files."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -34,14 +32,6 @@ def segment(*argv):
     """Return the label map of the demo image."""
     inference_base_model.main(["--device=cpu", "--save_labels=labels.npy", *argv])
     return np.load("labels.npy")
-
-
-def test_wrong_options_are_answered_before_pytorch_is_loaded():
-    for script in ("inference_base_model", "inference_optflow_composite_model"):
-        code = f"import sys, {script}; {script}.build_parser()\n"
-        code += "print([name in sys.modules for name in ('torch', 'numpy', 'PIL')])"
-        done = subprocess.run([sys.executable, "-c", code], cwd=REPO_ROOT, capture_output=True, text=True)
-        assert done.stdout == "[False, False, False]\n", done.stderr
 
 
 @pytest.mark.integration

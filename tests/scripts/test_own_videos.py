@@ -265,7 +265,7 @@ def test_a_depth_model_is_fine_tuned(capsys):
     ("options", "message"),
     [
         (
-            "--flow --init_weights fast_flow --base_model_weights small",
+            "--flow --init_weights fast_flow --base_model_weights base",
             "fast_flow_model.pth .*best_model.pth",
         ),
         ("--flow --init_weights fast", "is a base model, not a composite"),

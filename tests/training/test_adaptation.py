@@ -12,6 +12,7 @@ import eval_base_model
 import segment
 import train_base_model
 import train_optflow_composite_model
+from built_models import weights_of
 from lib.checkpoints.weights import load_model
 from lib.evaluation.methods import have_same_weights
 from lib.metrics import score_label_maps
@@ -131,7 +132,8 @@ def test_gray_images_of_16_bits_with_instance_masks(tmp_path):
         for folder, pixels in (("images", gray), ("masks", instances)):
             (tmp_path / "gray" / folder).mkdir(parents=True, exist_ok=True)
             Image.fromarray(pixels).save(tmp_path / "gray" / folder / f"{scene.name}.png")
-    training = adapt(tmp_path / "gray", tmp_path / "log", "--train_iter 1 --init_weights contour")
+    initial = weights_of("base_with_detector")
+    training = adapt(tmp_path / "gray", tmp_path / "log", f"--train_iter 1 --init_weights {initial}")
     for (image,) in (training.data.train_set, training.data.scored_set):
         np.testing.assert_array_equal(image.annotations[0], expected[image.name])
         background, upper, lower = (
@@ -144,7 +146,7 @@ def test_gray_images_of_16_bits_with_instance_masks(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--init_weights small", "needs a boundary detector"),
+        ("--init_weights base", "needs a boundary detector"),
         ("--init_weights {} --recipe finetune", "adapted"),
     ],
 )

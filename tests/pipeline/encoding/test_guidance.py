@@ -152,10 +152,10 @@ def test_close_up_is_not_taken_for_the_background():
     np.testing.assert_allclose(speeds, 4.0 * is_object, atol=0.1)
 
 
-def test_camera_motion_alone_gives_the_rgb_result(segmenter, flow_segmenter):
+def test_camera_motion_alone_gives_the_rgb_result(flow_segmenter):
     zoom = np.dstack([COLS - 60, ROWS - 40]).astype(np.float32) / 20 + 3
     assert np.abs(remove_camera_motion(zoom)).max() < 1e-3
-    np.testing.assert_array_equal(flow_segmenter(IMAGE, 12, flow=zoom).labels, segmenter(IMAGE, 12).labels)
+    np.testing.assert_array_equal(flow_segmenter(IMAGE, 12, flow=zoom).labels, load("fast")(IMAGE, 12).labels)
 
 
 @pytest.mark.parametrize(
