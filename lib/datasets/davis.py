@@ -13,8 +13,9 @@ from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.pairing.listing import list_folders, list_visible
 from lib.files.pairing.sequences import list_in_order
 from lib.files.text import read_lines
-from lib.files.videos import read_frame
+from lib.files.videos import read_frame, video_of_images
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
+from lib.optflow.mistakes import reject_wrong_flow
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import FlowOfFrame
 from lib.optflow.window import FrameCache, FrameWindow
@@ -52,9 +53,9 @@ class DAVISDataset(FileDataset):
     With a folder of HDF5 flow files, each image has its flow as the extra channels [fwd_dy, fwd_dx, bwd_dy,
     bwd_dx]; see `find_archives`.
 
-    Raises `InputError` if a video, a mask or a flow file is missing. Error messages refer to `split` by the
-    name `parameter`. If that is an option of a training run, the videos of "train" and "val" that have no
-    flow are skipped instead.
+    Raises `InputError` if a video, a mask or a flow file is missing, or if the flow contradicts the frames.
+    Error messages refer to `split` by the name `parameter`. If that is an option of a training run, the
+    videos of "train" and "val" that have no flow are skipped instead.
     """
 
     benchmark = "DAVIS"
@@ -226,14 +227,15 @@ def _flows_of_video(
     archive: FlowArchive, frames: list[Path], shape: tuple[int, int], cache: FrameCache
 ) -> list[FlowOfFrame]:
     """Return the flow of each frame. The file may hold it at the original size or at the size `shape`."""
-    if archive.n_frames != len(frames):
-        raise InputError(f"{archive.path} has flow for {archive.n_frames} frames; expected {len(frames)}")
+    video = video_of_images(frames[0].parent.name, frames)
+    archive = archive.for_video(video.name, len(frames), frames)
     original = None if archive.frame_shape == shape else read_image_shape(frames[0])
     settings = FlowSettings(preset="")  # Stored flow is not estimated.
     window = FrameWindow(partial(read_frame, frames), len(frames), settings, archive, cache=cache)
     flows = [FlowOfFrame(window, idx, frames, original) for idx in range(len(frames))]
     if original is not None:
         flows[0].read(shape)  # Flow that does not fit is reported now, not in the middle of a run.
+    reject_wrong_flow(archive, video, partial(read_frame, frames, frame_shape=original or shape))
     return flows
 
 

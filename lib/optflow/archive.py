@@ -7,10 +7,14 @@ A file `optflow_<method>_<video>.h5` holds two HDF5 datasets, each (n_frames - 1
 
 The last axis is (dy, dx) in pixels of the frames, which are 480x854 for DAVIS. vvarga90/ssn-pytorch-optflow
 uses the same format.
+
+Imported flow may have an entry for each frame instead, which shows only when the video is known. For that
+case, an attribute holds the frame at which `inv_flows[0]` starts; see `FlowArchive.for_video`.
 """
 
 import glob
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from itertools import pairwise
 from pathlib import Path
 
@@ -18,9 +22,11 @@ import h5py
 import numpy as np
 
 from lib.files.hdf5 import open_hdf5, write_hdf5
+from lib.files.pairing.numbering import counter_of, has_gaps
 from lib.runtime.errors import InputError, missing_path
 
 FORWARD, BACKWARD = "flows", "inv_flows"
+BACKWARD_START = "backward_start"  # an attribute of imported flow
 
 _MAX_FLOW = float(np.finfo(np.float16).max)
 
@@ -54,6 +60,22 @@ class FlowArchive:
             if any(each.id.get_space_status() != h5py.h5d.SPACE_STATUS_ALLOCATED for each in datasets):
                 raise InputError(f"{path} is incomplete; delete it and run estimate_optflow.py again")
         self.n_frames, self.frame_shape = shape[0] + 1, shape[1:3]
+        self._n_entries, self._backward_start = shape[0], 1
+
+    def for_video(self, name: str, n_frames: int, files: Sequence[Path] = ()) -> "FlowArchive":
+        """Return the flow of a video, which may have `files`; raise `InputError` if it has another length."""
+        if n_frames == self.n_frames:
+            return self
+        text = f"{self.path} covers {self.n_frames} frames, but {name} has {n_frames}"
+        # If the numbers of the frames have a gap, a frame is missing.
+        if n_frames != self._n_entries or (files and has_gaps(counter_of(files) or ())):
+            raise InputError(text)
+        start = self.read_attributes().get(BACKWARD_START)
+        if start not in ("0", "1"):
+            raise InputError(f"{text}; if it has one entry per frame, delete it, and import the flow again")
+        archive = copy(self)
+        archive.n_frames, archive._backward_start = n_frames, int(start)
+        return archive
 
     @property
     def files(self) -> list[Path]:
@@ -66,17 +88,17 @@ class FlowArchive:
     def read_frame(self, frame_idx: int) -> np.ndarray:
         """Read the flow of frame `frame_idx`, counted from 0, to its next and to its previous frame.
 
-        Returns (H, W, 4) float32, [fwd_dy, fwd_dx, bwd_dy, bwd_dx] in pixels; zeros if the next or previous
-        frame does not exist. Raises `InputError` if the flow cannot be read.
+        Returns (H, W, 4) float32, [fwd_dy, fwd_dx, bwd_dy, bwd_dx] in pixels; zeros where none is stored, as
+        at the ends of the video. Raises `InputError` if the flow cannot be read.
         """
         if not 0 <= frame_idx < self.n_frames:
             raise InputError(f"{self.path} covers frames 0 to {self.n_frames - 1}, not frame {frame_idx}")
         flow = np.zeros((*self.frame_shape, 4), np.float32)
         with open_hdf5(self.path) as file:
-            if frame_idx < self.n_frames - 1:
+            if frame_idx < self._n_entries:
                 flow[..., :2] = file[FORWARD][frame_idx]
-            if frame_idx > 0:
-                flow[..., 2:] = file[BACKWARD][frame_idx - 1]
+            if frame_idx >= self._backward_start:
+                flow[..., 2:] = file[BACKWARD][frame_idx - self._backward_start]
         if not (np.abs(flow) <= _MAX_FLOW).all():
             found = f"NaN, infinite or above {_MAX_FLOW:.0f} pixels"
             raise InputError(f"{self.path}: the flow of frame {frame_idx} is {found}")

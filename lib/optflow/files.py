@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -27,8 +26,7 @@ from lib.files.pairing.numbering import (
 from lib.files.pairing.sequences import FrameSequence, videos_of
 from lib.files.pillow import read_wide_colors
 from lib.files.reading import named_errors
-from lib.files.videos import Video
-from lib.optflow.consistency import invert_flow, zero_unknown
+from lib.optflow.consistency import invert_flow
 from lib.pipeline.preprocessing.flow import mark_unknown
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.notices import log_once
@@ -120,34 +118,29 @@ class FlowFolder:
     backward: Sequence[Path]
 
     def without_frames(self) -> FlowFiles:
-        """Take one file per frame pair; raise `InputError` if the numbers or the counts show a gap."""
-        if self.backward and len(self.backward) != len(self.forward):
+        """Take the files in their order; raise `InputError` if the numbers or the counts show a gap.
+
+        If one direction has a file more, it has one per frame. Its file that leaves the video is skipped.
+        """
+        n_pairs = min(len(self.forward), len(self.backward or self.forward))
+        if max(len(self.forward), len(self.backward)) > n_pairs + 1:
             counts = f"{len(self.forward)} files of forward flow, but {len(self.backward)} of backward flow"
-            raise InputError(f"{self.path}: found {counts}; both directions need one file per frame pair")
+            raise InputError(f"{self.path}: found {counts}; each needs one file per frame or frame pair")
         for files in filter(None, (self.forward, self.backward)):
             numbers = counter_of(files)
             if numbers and has_gaps(numbers):
                 before = files[int(np.argmax(np.diff(numbers)))]
                 advice = "add it, or number the files consecutively if the frames have the same gap"
                 raise InputError(f"the flow file after {before} is missing; {advice}")
-        self.warn_if_late()
-        return FlowFiles(self.path, self.forward, self.backward)
+        return FlowFiles(self.path, self.forward[:n_pairs], self.backward[-n_pairs:])
 
-    def warn_if_late(self, video: Video | None = None) -> None:
-        """Warn if a first file of zeros seems to pad the forward flow to one file per frame."""
-        if len(self.forward) < max(2, len(video or ())):
-            return
-        with suppress(InputError):  # An unusable file is reported when its frame is segmented.
-            first, second = (zero_unknown(read_flow_file(file)) for file in self.forward[:2])
-            if first.any() or not second.any():
-                return
-            frames = list(islice(video.read(), 2)) if video else []
-            if len(frames) < 2 or not np.array_equal(frames[0], frames[1]):  # A repeated frame has no motion.
-                text = (
-                    "%s holds only zeros; if it is a placeholder, all flow is one frame late, so delete it "
-                    "and name each file after the frame at which its flow starts"
-                )
-                logger.warning(text, self.forward[0])
+    @property
+    def backward_start(self) -> int:
+        """The frame at which the first backward flow starts, if there is a forward file for each frame."""
+        if len(self.backward) != len(self.forward):
+            return 1
+        forward, backward = counter_of(self.forward), counter_of(self.backward)
+        return int(bool(forward and backward and backward[0] > forward[0]))
 
 
 def find_flow_files(

@@ -1,6 +1,7 @@
 """Recognize optical flow that was given as extra channels, which are scalars without a direction."""
 
 import re
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -44,4 +45,4 @@ def reject_matching_flow(image: Path, files: Sequence[Path], reader: ImageReader
 
 def _wrong_option(path: Path) -> InputError:
     text = f"{path} holds optical flow, but `extra` is for scalar channels such as depth"
-    return InputError(f"{text}; give `flow` {path} instead, or `flow` alone to estimate it")
+    return InputError(f"{text}; give `flow` {shlex.quote(str(path))} instead, or `flow` alone to estimate it")

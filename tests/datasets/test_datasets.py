@@ -110,7 +110,7 @@ def test_davis_that_cannot_be_used(davis_root, optflow_folder, tmp_path):
     archive = optflow_folder / "optflow_gma_car.h5"
     with h5py.File(archive, "w") as file:
         file["flows"] = file["inv_flows"] = np.zeros((3, 60, 92, 2), np.float16)
-    with pytest.raises(InputError, match="has flow for 4 frames; expected 2"):
+    with pytest.raises(InputError, match="covers 4 frames, but car has 2"):
         DAVISDataset(davis_root, videos, optflow_folder=optflow_folder)
     archive.unlink()
     with pytest.raises(

@@ -1,6 +1,10 @@
 """Flow files of other programs: their formats, their layouts in folders, and the checks of their content."""
 
+from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
+from itertools import product
+from pathlib import Path
 
 import h5py
 import numpy as np
@@ -93,12 +97,13 @@ def test_layouts_of_folders(tmp_path, frames, caplog, suffix, forward, backward,
     ("stored", "factor"), [((42, 60), 1), ((48, 64), 1), ((21, 30), 2)], ids=["same", "padded", "half"]
 )
 def test_one_file_for_one_image(tmp_path, frames, stored, factor):
+    image = frames[0].rename("image.png")
     forward, backward = (
         write_flow(tmp_path / "f.flo", 1, 3, stored),
         write_flow(tmp_path / "b.npy", 0, -2, stored),
     )
     for files, expected in (([forward], [1, 3, -1, -3]), ([forward, backward], [1, 3, 0, -2])):
-        (flow,) = flows_of_images(frames[:1], FlowSettings("medium", files))
+        (flow,) = flows_of_images([image], FlowSettings("medium", files))
         np.testing.assert_allclose(
             flow.read(SHAPE).channels, np.full((*SHAPE, 4), factor * np.array(expected))
         )
@@ -221,7 +226,7 @@ def test_layouts_of_arrays_and_unknown_pixels(tmp_path, caplog):
         (["0.npy"], r"0\.npy holds float64 of shape \(6, 8, 4\); expected \(dx, dy\)"),
         (["0_bwd.flo", "1_bwd.flo"], "holds only backward flow"),
         (["0_pred.flo", "0_gt.flo"], r"0_gt\.flo and 0_pred\.flo have the same frame number"),
-        (["0.flo", "1.flo", "0_bwd.flo"], "2 files of forward flow, but 1 of backward flow"),
+        (["0.flo", "1.flo", "2.flo", "0_bwd.flo"], "3 files of forward flow, but 1 of backward flow"),
     ],
 )
 def test_messages_name_the_cause(tmp_path, names, message):
@@ -257,10 +262,9 @@ def test_inconsistent_flow_gets_a_warning(tmp_path, caplog, backward, cause):
     assert cause in caplog.text
 
 
-@pytest.mark.parametrize("motion", [(-2, 1), (-1, 2), (5, 5)], ids=["swapped", "backward", "other video"])
-def test_flow_that_does_not_match_the_frames_gets_a_warning(tmp_path, frames, caplog, motion):
+def test_flow_of_another_video_gets_a_warning(tmp_path, frames, caplog):
     for idx in range(2):
-        write_flow(tmp_path / f"flow/{idx}.npy", *motion)
+        write_flow(tmp_path / f"flow/{idx}.npy", 5, 5)
     flows_of_images(frames, FlowSettings("medium", [tmp_path / "flow"]))
     assert "does not match the motion in clip" in caplog.text
 
@@ -308,29 +312,97 @@ def test_training_skips_davis_videos_without_flow(tmp_path, caplog):
         DAVISDataset(tmp_path, "val", optflow_folder=tmp_path)
 
 
-@pytest.mark.parametrize("suffix", [".flo", ".npy", ".png"])
+def write_davis_clip(frames):
+    """Copy frames to the layout of DAVIS, and return the arguments of `DAVISDataset`."""
+    videos = write_davis(Path(), ["clip"], SHAPE)
+    for idx, frame in enumerate(frames):
+        Image.open(frame).save(f"DAVIS/JPEGImages/480p/clip/{idx:05}.jpg", quality=95)
+        Image.new("L", SHAPE[::-1]).save(f"DAVIS/Annotations/480p/clip/{idx:05}.png")
+    return Path(), videos
+
+
+def list_uses(frames, *folders):
+    """Return a function for each way to use the flow files of some frames, also after their import."""
+    video, archive = open_video(frames[0].parent), import_flow(*folders).path
+    uses = [partial(DAVISDataset, *write_davis_clip(frames), optflow_folder=archive.parent)]
+    for paths in ([*map(Path, folders)], [archive]):
+        settings = FlowSettings("medium", paths)
+        uses.append(partial(flows_of_images, frames, settings))
+        uses += [partial(open_video_flow, settings, each) for each in (video, replace(video, files=()))]
+    return uses
+
+
+@pytest.mark.parametrize("n_files", [2, 3])
+@pytest.mark.parametrize(
+    ("forward", "backward", "mistake"),
+    [
+        ((-1, 2), None, "forward flow fits clearly better when it is reversed;"),
+        ((-2, 1), None, "forward flow fits clearly better when its channels are swapped"),
+        ((2, -1), None, "reversed and its channels are swapped"),
+        ((-1, 2), (1, -2), "forward flow fits clearly better when it is reversed;"),
+        ((1, -2), (1, -2), "backward flow fits clearly better when it is reversed;"),
+        ((1, -2), (2, -1), "backward flow fits clearly better when its channels are swapped"),
+    ],
+)
+def test_reversed_or_swapped_flow_is_rejected_everywhere(frames, n_files, forward, backward, mistake):
+    folders = {"a": forward, "b": backward} if backward else {"a": forward}
+    for (folder, motion), idx in product(folders.items(), range(n_files)):
+        write_flow(Path(f"{folder}/{idx}.flo"), *motion)
+    for use in list_uses(frames, *folders):
+        with pytest.raises(InputError, match=mistake):
+            use()
+
+
+@pytest.mark.parametrize("path", ["flow", "flow/1.flo"])
+def test_the_flow_of_a_single_frame_is_checked_too(frames, path):
+    settings = FlowSettings("medium", [Path(path)])
+    write_flow(Path("flow/1.flo"), 1, -2)
+    assert flows_of_images(frames[1:2], settings)[0].read(SHAPE).channels[20, 30, :2].tolist() == [1, -2]
+    write_flow(Path("flow/1.flo"), -1, 2)
+    with pytest.raises(InputError, match="reversed"):
+        flows_of_images(frames[1:2], settings)
+
+
 @pytest.mark.parametrize(
     ("speeds", "is_repeated", "is_late"),
     [
         ((0, 1, 1), False, True),
+        ((0, 0, 1), True, True),
         ((0, 1, 1), True, False),
         ((1, 1, 0), False, False),
         ((0, 0, 0), False, False),
     ],
-    ids=["padded first", "repeated frame", "padded last", "still"],
+    ids=["padded first", "padded before a pause", "repeated frame", "padded last", "still"],
 )
-def test_a_first_file_of_zeros_is_a_warning(tmp_path, frames, caplog, suffix, speeds, is_repeated, is_late):
-    files = sorted((tmp_path / "clip").iterdir())
+def test_a_first_file_of_zeros_must_not_make_the_flow_late(frames, speeds, is_repeated, is_late):
     if is_repeated:
-        files[0].write_bytes(files[1].read_bytes())
-    for file, speed in zip(files, speeds, strict=True):
-        write_flow(tmp_path / "flow" / f"{file.stem}{suffix}", speed, -2 * speed)
-    settings = FlowSettings(paths=[tmp_path / "flow"], preset="")
-    stored = open_video_flow(settings, open_video(tmp_path / "clip"))
-    assert [stored.read_frame(idx)[0, 0, 0] for idx in range(3)] == list(speeds)
-    assert caplog.text.count("one frame late") == is_late
-    flows_of_images(files[1:], settings)
-    assert caplog.text.count("one frame late") == 2 * is_late
-    caplog.clear()
-    import_flow("flow")  # Without the frames, a repeated one cannot be recognized.
-    assert ("one frame late" in caplog.text) == (is_late or is_repeated)
+        frames[0].write_bytes(frames[1].read_bytes())
+    for frame, speed in zip(frames, speeds, strict=True):
+        write_flow(Path(f"flow/{frame.stem}.flo"), speed, -2 * speed)
+    for use in list_uses(frames, "flow"):
+        with pytest.raises(InputError, match="one frame late") if is_late else nullcontext():
+            use()
+
+
+@pytest.mark.parametrize("n_forward", [6, 7])
+@pytest.mark.parametrize("backward", [range(0), range(7), range(1, 7), range(1, 8)], ids=str)
+def test_imported_flow_may_have_a_file_for_each_frame(tmp_path, caplog, n_forward, backward):
+    if (n_forward, backward) == (6, range(1, 8)):
+        backward = range(6)  # These are named after their pairs, like the forward files.
+    frames = write_pan(tmp_path, range(n_forward))
+    for number in backward:
+        write_flow(tmp_path / f"bw/{number}.flo", 0, -1 - number - (backward == range(6)))
+    archive = import_flow("flow", *(["bw"] if backward else [])).path
+    forward, backward = zip(*read_speeds(frames, archive), strict=True)
+    assert (forward[:-1], backward[1:]) == ((2, 3, 4, 5, 6, 7), (-2, -3, -4, -5, -6, -7))
+    dataset = DAVISDataset(*write_davis_clip(frames), optflow_folder=archive.parent)
+    assert dataset[3].extra[20, 30].tolist() == [0, 5, 0, -4]
+    assert not caplog.messages
+
+
+def test_imported_flow_is_not_fitted_to_a_video_that_lacks_a_frame(tmp_path):
+    frames = write_pan(tmp_path, range(6))
+    settings = FlowSettings("medium", [import_flow("flow").path])
+    frames[2].unlink()
+    with pytest.raises(InputError, match="covers 7 frames, but pan has 6"):
+        open_video_flow(settings, open_video(frames[0].parent))

@@ -167,7 +167,7 @@ def test_flow_of_single_images(clip, tmp_path):
     with pytest.raises(InputError, match="is 260x210, but the image is 21x26"):
         flow.read((26, 21))
     clip[10].unlink()
-    with pytest.raises(InputError, match=r"covers 12 frames, but .*clip holds 11 \.png files"):
+    with pytest.raises(InputError, match=r"covers 12 frames, but .*\.png has 11; .*`frame_idx`"):
         flows_of_images([clip[0]], FlowSettings("medium", [path]))
 
 

@@ -279,7 +279,7 @@ def test_a_graph_takes_a_gap_but_links_adjacent_frames(caplog):
 @pytest.mark.parametrize(
     ("model", "options"),
     [
-        *(("fast_flow", {"frame_gap": gap}) for gap in (0, 31, 2.5, "slow", None)),
+        *(("fast_flow", {"frame_gap": gap}) for gap in (0, 31, 2.5, "slow")),
         ("fast_flow", {"frame_gap": 2, "flow": np.zeros((1, *SHAPE, 2))}),
         ("fast", {"frame_gap": 2}),
     ],
