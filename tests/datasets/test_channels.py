@@ -9,6 +9,7 @@ import pytest
 import tifffile
 from PIL import Image
 
+from helpers import write_video
 from lib.datasets.channels import (
     ChannelFiles,
     find_channels,
@@ -327,14 +328,27 @@ def test_dataset_with_one_folder_per_scene(tmp_path, monkeypatch, ending):
     ],
 )
 def test_channels_of_a_video_file(tmp_path, numbers, every, expected):
-    video = tmp_path / "clip.mp4"
-    video.touch()
+    video = write_video(pytest.importorskip("av"), tmp_path / "clip.mp4", range(3 * every))
     for number in numbers:
         write(tmp_path / f"depth/d{number}.npy", np.full((2, *SHAPE), number))
     extras = find_frame_channels(video, 3, [str(tmp_path / "depth")], every=every)
     assert [extra.read(SHAPE).mean() for extra in match_channels(extras, 2, "the model")] == expected
     with pytest.raises(InputError, match=f"each of the 9 frames, found {len(numbers)}"):
         find_frame_channels(video, 9, [str(tmp_path / "depth")], every=every)
+
+
+@pytest.mark.parametrize("every", [1, 2])
+@pytest.mark.parametrize("first", [0, 1])
+def test_files_must_not_outnumber_the_frames_of_a_variable_frame_rate(tmp_path, first, every):
+    """FFmpeg extracts the second frame twice."""
+    video = write_video(pytest.importorskip("av"), tmp_path / "my clip.mp4", range(5), times=[0, 1, 3, 4, 5])
+    files = [write(tmp_path / f"depth/{first + idx}.png", RAMP) for idx in range(6)]
+    arguments = video, len(range(0, 5, every)), [str(tmp_path / "depth")]
+    with pytest.raises(InputError, match="5 frames at a variable rate, but .* count 6") as caught:
+        find_frame_channels(*arguments, every=every)
+    assert shlex.split(str(caught.value).rpartition(": ")[2]) == ["python", "extract_frames.py", str(video)]
+    files.pop().unlink()
+    assert [extra.files[0] for extra in find_frame_channels(*arguments, every=every)] == files[::every]
 
 
 def test_two_files_per_frame_of_a_video_file(tmp_path):
