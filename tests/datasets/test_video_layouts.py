@@ -192,10 +192,26 @@ def test_only_the_frames_in_a_folder_are_the_video(frame, other, kind):
     assert list_in_order(Path(), (".jpg", ".png")) == [Path(frame.format(time)) for time in range(3)]
 
 
-def test_shifted_numbers_of_still_images_are_a_warning(caplog):
+@pytest.mark.parametrize("second", ["road_{}.jpg", "hall2_{}.jpg"])
+def test_two_videos_in_one_folder_are_not_joined(second):
+    for video, name in enumerate(["hall1_{}.jpg", second]):
+        for time in range(3):
+            save(name.format(time), draw(video, time)[0])
+    with pytest.raises(InputError, match=r"several videos, such as hall1_\*\.jpg and .*its own folder"):
+        list_in_order(Path(), (".jpg",))
+
+
+def test_frames_may_each_have_their_own_title():
+    names = ["0_start.jpg", "1_turn.jpg", "2_end.jpg"]
+    for time, name in enumerate(names):
+        save(name, draw(0, time)[0])
+    assert list_in_order(Path(), (".jpg",)) == [*map(Path, names)]
+
+
+def test_shifted_numbers_stop_a_run_without_flow():
     write_numbered(range(1, 4), range(3))
-    assert len(FolderDataset(Path("data"))) == 2
-    assert "seem to be shifted; equal numbers are paired" in caplog.text
+    with pytest.raises(InputError, match="seem to be shifted; renumber them"):
+        FolderDataset(Path("data"))
 
 
 def write_numbered(frames, masks, mask_name="{:05}", video="hall"):

@@ -37,9 +37,10 @@ from lib.files.ground_truth.meaning import Decision, Label, Labelled
 from lib.files.ground_truth.vector_files import VectorFile
 from lib.files.images import is_image, read_stored
 from lib.files.marks import SOFTWARE, mark_of, read_mark
+from lib.files.pairing.first_frames import claim_first_frames
 from lib.files.pairing.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD, without_kinds
 from lib.files.pairing.listing import NAME, list_below
-from lib.files.pairing.mask_folders import find_other_videos, warn_of_replacement
+from lib.files.pairing.mask_folders import find_other_videos
 from lib.files.pairing.places import (
     NUMBER,
     UNPACKED,
@@ -84,10 +85,10 @@ def find_labels(
 
     With `is_truth`, the labels serve as ground truth for training or evaluation, so unedited superpixels that
     this program wrote are skipped. Without it, they are accepted, for example as mask constraints. If the
-    images `are_frames` of videos, shifted ground truth is an error, and constraints may go by position.
+    images `are_frames` of videos, constraints may go by position.
 
-    Raises `InputError` if a source does not exist or cannot be read, or if several of its files match one
-    image. In the last case, the message lists the value of `parameter` that selects each file.
+    Raises `InputError` if a source does not exist or cannot be read, if its numbers are shifted, or if
+    several of its files match one image. The message then lists the value of `parameter` for each file.
     """
     claims = _list_claims(images, places, is_truth=is_truth, parameter=parameter)
     return _assign_labels(images, claims, is_truth=is_truth, are_frames=are_frames, parameter=parameter)
@@ -101,9 +102,9 @@ def find_keyframe_labels(
     Such masks are named like their frames, and an equal name would displace the other annotations. The two
     kinds are therefore paired separately. The masks with equal names come last for each frame.
 
-    If the user has stated the files of the `corrections`, these are skipped, and no mask replaces another.
+    If the user has stated the files of the `corrections`, these are skipped.
     """
-    is_stated, skipped = corrections is not None, {file.resolve() for file in corrections or ()}
+    skipped = {file.resolve() for file in corrections or ()}
     forms = {re.sub(r"\d+", "0", f"{frame.stem}.png") for frame in frames}
     outputs, others = [], []
     for claim in _list_claims(frames, places, is_truth=True, parameter=LABEL_PLACES):
@@ -117,21 +118,16 @@ def find_keyframe_labels(
         else:
             others.append(claim)
     folders = {claim.file.parent for claim in outputs}
-    beside = [
-        each for each in others if isinstance(each.content, LabelMapFile) and each.file.parent in folders
+    previews = [
+        each
+        for each in others
+        if isinstance(each.content, LabelMapFile)
+        and each.file.parent in folders
+        and is_natural_image(each.file, read_label_map(each.file, is_named=True))
     ]
-    if is_stated:  # Only previews give way to the masks next to them.
-        beside = [
-            each for each in beside if is_natural_image(each.file, read_label_map(each.file, is_named=True))
-        ]
-    of_beside, of_outputs = pair_files(frames, beside), pair_files(frames, outputs)
-    if of_beside.keys() <= of_outputs.keys():  # These may be previews.
-        outputs, others = outputs + beside, [claim for claim in others if claim not in beside]
-        kept = {claim for match in pair_files(frames, outputs).values() for claim in match.claims}
-        for frame, match in of_beside.items():
-            if kept.isdisjoint(match.claims) and not is_stated:
-                warn_of_replacement(of_outputs[frame].claims[0].file, [each.file for each in match.claims])
-                outputs = [claim for claim in outputs if claim not in match.claims]
+    if pair_files(frames, previews).keys() <= pair_files(frames, outputs).keys():  # The masks displace them.
+        outputs, others = outputs + previews, [claim for claim in others if claim not in previews]
+    is_stated = corrections is not None
     found: Labelled = defaultdict(list)
     for claims in (others, outputs):
         assigned = _assign_labels(
@@ -296,16 +292,11 @@ def _pair_labels(
     else:
         pairs = pair_files(known, claims)
     if doubt := describe_two_readings(known, pairs, parameter):
-        if is_truth and are_frames:
-            raise InputError(doubt)
-        logger.warning("%s; the first reading is used", doubt)
-    if is_truth and (shift := describe_shift(known, claims, pairs)):
-        if are_frames:
-            raise InputError(
-                f"{shift}; extract_frames.py numbers frames from 0, as CVAT and SAM 2 do; if equal numbers "
-                "belong together, delete the annotations without a frame"
-            )
-        logger.warning("%s; equal numbers are paired", shift)
+        raise InputError(doubt)
+    if (is_truth or not are_frames) and (shift := describe_shift(known, claims, pairs)):
+        advice = "renumber them; if equal numbers belong together, remove the annotations without an image"
+        hint = "; extract_frames.py numbers frames from 0, as CVAT and SAM 2 do" if are_frames else ""
+        raise InputError(f"{shift}; {advice}{hint}")
     if are_frames:  # Of visible/1.png and thermal/1.png, the first is the frame.
         channels = {image for image in pairs if CHANNEL_WORD.search(image.parent.name)}
         taken = {pairs[image].claims[0] for image in pairs.keys() - channels}
@@ -331,6 +322,8 @@ def _assign_labels(
     has_other_forms = False
     # This holds the format and the location of each file, for the log.
     described: dict[Path, tuple[str, str]] = {}
+    if are_frames:
+        claims = claim_first_frames(images, claims)
     pairs = _pair_labels(
         images,
         claims,

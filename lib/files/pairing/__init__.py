@@ -15,5 +15,6 @@ Read the modules in this order:
 3. `kinds` holds the words that say what a file is, such as "mask", and `names` matches the other words.
 4. `numbering` reads frame numbers and timestamps, and `sequences` groups files into videos.
 5. `titles` matches frame numbers, and `scenes` tells the folders of different scenes apart.
-6. `shifts` reports ground truth whose numbers seem to be shifted or ambiguous.
+6. `first_frames` handles labels that are named like their video, and `mask_folders` those of other videos.
+7. `shifts` reports ground truth whose numbers seem to be shifted or ambiguous.
 """

@@ -1,13 +1,9 @@
-"""Guess from their paths which masks belong to a video.
-
-The folders task_1 and task_2 may hold two videos or two objects, so the guess always causes a warning. It is
-frozen by the table in `tests/propagation/test_keyframe_layouts.py`.
-"""
+"""Tell from their paths whether several folders of masks hold the objects of a video, or other videos."""
 
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from lib.files.pairing.kinds import VIDEO_SUFFIXES, VIDEO_WORD, spell, without_kinds, words_of
@@ -15,7 +11,7 @@ from lib.files.pairing.listing import list_visible
 from lib.files.pairing.places import Claim, folder_of
 from lib.files.pairing.rule import Match
 from lib.files.pairing.scenes import count_shared, diverging_folders, keep_best
-from lib.runtime.notices import log_once
+from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
 
@@ -23,19 +19,11 @@ CORRECTION_WORD = re.compile(r"(?i)(?<![a-z])(correct|edit|fix|refine|trim)")
 _OBJECT_FOLDER = re.compile(r"(?i)\d{3}|(obj|object|instance|cell)[ _-]?\d+")  # SAM 2 writes 001/ and 002/.
 
 
-def warn_of_replacement(mask: Path, others: Iterable[Path]) -> None:
-    """Warn once for each folder that its masks replace other files."""
-    text = (
-        "%s is taken for a correction, and replaces %s, as may the masks next to it; give corrections in "
-        "`corrections` FOLDER, or give `corrections` without a folder to use all files"
-    )
-    log_once(logger, ("correction", mask.parent), text, mask, ", ".join(map(str, others)))
-
-
 def find_other_videos(pairs: Mapping[Path, Match], advice: str, *, keeps_listed: bool) -> set[Claim]:
-    """Return the files that were paired with the frames of a video, but seem to belong to other videos.
+    """Return the files that were paired with the frames of a video, but whose folders name other videos.
 
-    The `advice` says how to use them. With `keeps_listed`, folders that are separate sources are all used.
+    Raises `InputError` if the folders may hold either videos or objects, as task_1 and task_2 do. The
+    `advice` says how to use them as objects. With `keeps_listed`, separately listed folders are all used.
     """
     frame_of = {claim: frame for frame, match in pairs.items() for claim in match.claims}
     by_parent: dict[Path, dict[Path, list[Claim]]] = defaultdict(lambda: defaultdict(list))
@@ -53,9 +41,11 @@ def find_other_videos(pairs: Mapping[Path, Match], advice: str, *, keeps_listed:
         is_stated = keeps_listed and {each.place for each in ours}.isdisjoint(each.place for each in theirs)
         are_rivals = not is_stated and {*map(frame_of.get, ours)} & {*map(frame_of.get, theirs)}
         are_videos, names = _are_videos(video, own, folders), (min(own).name, min(folders.keys() - own).name)
-        if are_videos and are_rivals:
-            text = "the folder %s is taken for this video, and those like %s are skipped as other videos; %s"
-            logger.warning(text, *names, advice)
+        if are_videos and not is_stated:
+            if not _name_videos(video, min(own), folders):
+                found = f"the folders {min(own)} and {names[1]} may hold two videos or two objects"
+                raise InputError(f"{found}; give only the folder of this video; {advice}")
+            logger.info("the folder %s belongs to this video; those like %s are skipped", *names)
             skipped |= theirs
         elif are_videos or are_rivals:
             text = "the folders %s and %s are taken for objects; if they are videos, give only the right one"
@@ -76,6 +66,17 @@ def _are_videos(video: Path, own: set[Path], folders: Mapping[Path, list[Claim]]
     if is_named and is_expanded and not video.is_relative_to(folder.parent):
         return True  # The shell has expanded a pattern such as masks/*/00000.png.
     return any(_find_closest(other, folders) - own for other in _list_similar_videos(video, folders))
+
+
+def _name_videos(video: Path, own: Path, folders: Collection[Path]) -> bool:
+    """Return True if the folder `own` is named like a video, and another folder like one next to it."""
+    names = {spell(folder.name) for folder in folders} - {spell(own.name)}
+    for path in (video, *video.parents):
+        if spell(path.name) == spell(own.name):
+            others = [each for each in list_visible(path.parent) if each not in folders or path == own]
+            videos = [each for each in others if each.is_dir() or each.suffix.lower() in VIDEO_SUFFIXES]
+            return any(spell(each.name if each.is_dir() else each.stem) in names for each in videos)
+    return False
 
 
 def _find_closest(video: Path, folders: Collection[Path]) -> set[Path]:

@@ -124,10 +124,7 @@ def ask_to_choose(
         below, rest_of_cwd = without_shared_start(abspath(path), os.getcwd())
         return path if rest_of_cwd else str(Path(*below))
 
-    texts = [
-        f"`{parameter}` {' '.join(shlex.quote(place) for place in dict.fromkeys(map(place_of, files)))}"
-        for files in choices
-    ]
+    texts = [f"`{parameter}` {shlex.join(dict.fromkeys(map(place_of, files)))}" for files in choices]
     return InputError(f"several files match {photo.name}; choose: {', or '.join(texts)}")
 
 

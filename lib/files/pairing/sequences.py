@@ -160,11 +160,15 @@ def list_videos(folder: Path, suffixes: tuple[str, ...]) -> list[FrameSequence]:
 
 
 def list_in_order(folder: Path, suffixes: tuple[str, ...]) -> list[Path]:
-    """List the frames of a folder that is given as one video; see `list_videos`."""
+    """List the frames of a folder that is given as one video; see `list_videos`.
+
+    Raises `InputError` if it holds several videos.
+    """
     videos = list_videos(folder, suffixes)
-    if len(videos) > 1:
-        text = "%s holds several videos, such as %s and %s, which are joined; give each video its own folder"
-        log_once(logger, ("videos", folder), text, folder, videos[0].pattern, videos[1].pattern)
+    # If no two names are alike, as in 000_start.png and 001_turn.png, only their order counts.
+    if len(videos) > 1 and any(len(video.frames) > 1 for video in videos):
+        text = f"{folder} holds several videos, such as {videos[0].pattern} and {videos[1].pattern}"
+        raise InputError(f"{text}; give each video its own folder, or number all frames in one series")
     return in_order(frame for video in videos for frame in video.frames)
 
 

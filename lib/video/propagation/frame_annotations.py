@@ -25,7 +25,6 @@ class Annotation:
 
     def __init__(self, frame_idx: int, label: Label, stored: StoredLabels, series: Path) -> None:
         self.frame_idx, self.label, self.stored, self.series = frame_idx, label, stored, series
-        self.is_replaced = False  # True if a corrected mask of the same frame is used instead
         self.is_like_output = isinstance(label, LabelMapFile) and label.is_like_output
         # The objects of a CVAT export have a class map, and are numbered again in each frame.
         self.is_map = isinstance(label, LabelMapFile) and stored.class_map is None

@@ -182,7 +182,7 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
         text = "objects with one name or class cannot be told apart between frames, and share a label: %s; %s"
         advice = "give each its own name, or a group_id in labelme"
         logger.warning(text, shorten(", ".join(sorted(merged)), MAX_LINE), advice)
-    _warn_of_equal_values([each for each in maps if not each.is_replaced], objects)
+    _warn_of_equal_values(maps, objects)
     return objects
 
 
@@ -223,8 +223,8 @@ def _rank_as_original(annotation: Annotation) -> tuple[bool, ...]:
 
 def _find_parts(annotations: Sequence[Annotation], *, partial: bool) -> set[Path]:
     """Return the series of label maps that show only some objects, and are identified by their paths."""
-    n_files = Counter((each.frame_idx, each.is_replaced) for each in annotations)
-    parts = {each.series for each in annotations if n_files[each.frame_idx, each.is_replaced] > 1}
+    n_files = Counter(each.frame_idx for each in annotations)
+    parts = {each.series for each in annotations if n_files[each.frame_idx] > 1}
     numbered = {each.series for each in annotations if each.series.parent.name.isdecimal()}
     if len({series.parent.name for series in numbered}) > 1:  # SAM 2 writes 001/, 002/ and so on.
         parts |= numbered

@@ -16,7 +16,7 @@ from lib.files.ground_truth.meaning import Decision, Label
 from lib.outputs.writing import MAX_PNG_LABEL
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
-from lib.video.propagation.corrected_masks import replace_corrected
+from lib.video.propagation.corrected_masks import reject_possible_correction
 from lib.video.propagation.frame_annotations import WHITE, Annotation
 from lib.video.propagation.identities import MAX_LINE, Objects, identify_objects, to_rgb
 
@@ -57,7 +57,8 @@ def read_keyframes(
     """Read the ground truth of some `frames` of the size (H, W). Those of a video file are only names.
 
     `identify_objects` gives each object its label. With `partial`, a mask need not show all objects.
-    Each of the `corrections` replaces all annotations of its frame. If they are None, they are guessed.
+    Each of the `corrections` replaces all annotations of its frame. If they are None, an annotation that may
+    be a correction raises `InputError`.
     """
     decision = Decision(ignore_label)
     by_frame = {
@@ -65,7 +66,8 @@ def read_keyframes(
         for idx in sorted(labels)
     }
     if corrections is None:
-        replace_corrected(by_frame.values())
+        for own in by_frame.values():
+            reject_possible_correction(own)
     fill = ignore_label if ignore_label and 0 < ignore_label <= MAX_PNG_LABEL else 0
     annotations = [each for own in by_frame.values() for each in own]
     objects = identify_objects(annotations, reserved=fill, partial=partial)
@@ -102,8 +104,6 @@ def _draw_mask(annotations: Sequence[Annotation], objects: Objects) -> np.ndarra
     mask = np.zeros(annotations[0].stored.labels.shape, np.int32)
     areas = np.full(mask.shape, mask.size + 1)
     for each in annotations:
-        if each.is_replaced:
-            continue
         stored = np.ma.filled(each.stored.labels.astype(int), VOID)
         values, idx, counts = np.unique(stored, return_inverse=True, return_counts=True)
         labels = np.array([objects.labels[each].get(value, min(value, 0)) for value in values.tolist()])

@@ -48,6 +48,7 @@ def propagate_shots(
 
     The masks of the `corrected` frames are complete, even if the others are partial. In some frames,
     `guessed` (H, W) marks the pixels whose labels come from an earlier propagation, and not from the user.
+    Raises `InputError` if another mask lacks some visible objects, unless the masks are `partial`.
     """
     dtype = np.result_type(*{mask.dtype for mask in masks.values()})
     fill = _BACKGROUND if ignore_label is None else int(ignore_label)
@@ -193,11 +194,19 @@ class _Propagation:
             keys.append(key)
             forward_sweeps.append(forward)
             if (erased := self._values[keyframes.erased[source, idx]]).size:
-                text = "these objects end abruptly at frame %d, whose mask lacks them: %s"
-                if idx not in self._corrected:
-                    text += "; if it shows only some objects, use --partial_masks, or partial=True in Python"
-                logger.warning(text, idx, _list_numbers("label", erased))
+                self._report_erased(idx, erased)
         return keyframes, keys, forward_sweeps
+
+    def _report_erased(self, idx: int, erased: np.ndarray) -> None:
+        """Warn of the visible objects that end at a keyframe; raise `InputError` if it may be partial."""
+        labels = _list_numbers("label", erased)
+        shows_objects = np.isin(self._values[self._is_object], self._masks[idx]).any()
+        if shows_objects and idx not in self._corrected:
+            raise InputError(
+                f"the mask of frame {idx} lacks objects that are still visible: {labels}; if it shows only "
+                "some objects, give `partial_masks`; if they end there, give that mask in `corrections`"
+            )
+        logger.warning("these objects end abruptly at frame %d, whose mask lacks them: %s", idx, labels)
 
     def _find_erased(self, source: Estimate, arrived: Estimate, target: Estimate) -> np.ndarray:
         """Return True for the objects that `arrived` at an adjacent keyframe that lacks them, (C,)."""

@@ -278,11 +278,15 @@ def test_labels_of_one_frame_of_a_video(video, mask, source):
     assert [label.file for label in found[3]] == [file]
 
 
-def test_two_readings_of_the_masks_of_still_images_cause_a_warning(caplog):
+@pytest.mark.parametrize("is_truth", [True, False], ids=["ground truth", "constraints"])
+@pytest.mark.parametrize(
+    ("masks", "message"), [(["1_3", "1_7", "2_5"], "may belong to 1.png or 3.png"), (range(7), "shifted")]
+)
+def test_doubtful_numbers_of_still_images_are_rejected(masks, message, is_truth):
     images = touch(named("images/{}", range(1, 8)))
-    touch(named("masks/{}", ["1_3", "1_7", "2_5"]))
-    assert list(pair_truth(images, "masks")) == images[:2]
-    assert "may belong to 1.png or 3.png" in caplog.text
+    touch(named("masks/{}", masks))
+    with pytest.raises(InputError, match=message):
+        find_labels(images, ["masks"], is_truth=is_truth)
 
 
 def test_only_constraints_of_a_video_file_may_count_from_1():

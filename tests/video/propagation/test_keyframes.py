@@ -1,7 +1,6 @@
 """An object has the same label in all annotated frames, whatever their formats."""
 
 import logging
-import os
 import shutil
 from itertools import product
 from pathlib import Path
@@ -13,7 +12,8 @@ from PIL import Image
 from skimage.data import astronaut
 
 from lib.datasets.constraints import find_corrections, find_frame_labels
-from lib.files.ground_truth.label_maps import voc_colors
+from lib.files.ground_truth.label_maps import LabelMapFile, voc_colors
+from lib.files.ground_truth.meaning import Decision
 from lib.files.pairing.sequences import name_frames
 from lib.runtime.errors import InputError
 from lib.video.propagation.keyframe_files import read_keyframes
@@ -92,13 +92,15 @@ def test_a_second_annotation_changes_no_label(name, caplog):
 
 @pytest.mark.parametrize("name", ["labelme", "COCO", "folder per object", "file per object", "CVAT masks"])
 @pytest.mark.parametrize("folder", [FOLDER, Path("corrections")])
-def test_a_correction_replaces_the_annotation_of_its_frame(name, folder):
+def test_only_a_stated_correction_replaces_the_annotation_of_its_frame(name, folder):
     FORMATS[name](1, only(1, 2))
     edited = read()[1]
     edited.paste(0, (0, 0, 96, 12))
     folder.mkdir(exist_ok=True)
     edited.convert("RGB").save(folder / "00001.png")
-    found = read(sorted({str(FOLDER), str(folder)}))[1]
+    with pytest.raises(InputError, match="if one corrects the other, move it to a folder for `corrections`"):
+        read(sorted({str(FOLDER), str(folder)}))
+    found = read(corrections=[str(folder)])[1]
     np.testing.assert_array_equal(found.convert("RGB"), edited.convert("RGB"))
 
 
@@ -203,15 +205,6 @@ def test_two_sources_are_both_used(idx, caplog):
     assert (len(np.unique(list(found.values()))), warnings_in(caplog)) == (3, "")
 
 
-def test_the_newer_of_two_sources_with_the_same_objects_is_used(caplog):
-    edited = MASK * (np.arange(96) > 12)
-    save("drawn/00000.png", MASK)
-    save("corrected/00000.png", edited)
-    os.utime(FOLDER / "drawn/00000.png", (1e9, 1e9))
-    np.testing.assert_array_equal(read([f"{FOLDER}/drawn", f"{FOLDER}/corrected"])[0], edited)
-    assert f"replaces {FOLDER / 'drawn'}" in warnings_in(caplog)
-
-
 @pytest.mark.parametrize("partial", [False, True])
 def test_a_group_that_only_joins_parts_is_not_a_new_object(partial):
     write_labelme(0, only(1, 3), lambda label: {"label": "dog", "group_id": 7 if label == 3 else None})
@@ -228,7 +221,7 @@ def test_a_number_in_the_path_of_the_video_selects_no_object(video, folder):
 
 @pytest.mark.parametrize(
     ("video", "folder"),
-    [("clip_02", "clip_0{label}/001"), ("002", "00{label}"), ("02", "seq{label}"), ("clip_02", "0{label}")],
+    [("clip_02", "clip_0{label}/001"), ("002", "00{label}"), ("02", "seq{label}")],
 )
 def test_the_annotations_of_other_videos_are_skipped(video, folder):
     for name in ("clip_01.mp4", "clip_02.mp4"):
@@ -261,6 +254,13 @@ def test_a_white_mask_and_a_cut_out_show_one_object():
     save("00000_cutout.png", cut_out(MASK == 1))
     save("00004_mask.png", 255 * only(1))
     assert [labels_in(each) for each in read(partial=True).values()] == 2 * [[1, 0, 0, 0]]
+
+
+def test_an_object_with_the_label_255_is_not_written_as_void():
+    save("00001.png", np.uint16([0, 1, 255, 0])[MASK])
+    read()[1].save("output.png")
+    stored = Decision().read(LabelMapFile(Path("output.png")), MASK.shape, None)
+    assert stored.labels[CENTERS].tolist() == [1, 255, 0, 0]
 
 
 def test_no_object_gets_the_ignored_label():

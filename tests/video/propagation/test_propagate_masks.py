@@ -96,7 +96,7 @@ def test_objects_in_numbered_folders_stay_apart():
     for folder, idx, mask in (("001", 0, MASKS[0]), ("005", 2, MASKS[0, :, ::-1])):
         Path("masks", folder).mkdir()
         Image.fromarray(mask).save(f"masks/{folder}/{idx}.png")
-    assert run()[[0, 2], 32, [27, 72]].tolist() == [1, 2]
+    assert run([*ARGV, "--partial_masks"])[[0, 2], 32, [27, 72]].tolist() == [1, 2]
 
 
 def test_polygons_are_identified_by_their_names():
@@ -184,6 +184,20 @@ def test_an_object_that_a_correction_erases_stays_away(options, kept, boxes, mon
     np.testing.assert_array_equal(found[:2], [masks[0], corrected])
     assert np.unique(found[2:]).tolist() == [0, 2]
     assert "partial" not in caplog.text
+
+
+def test_a_mask_that_lacks_a_visible_object_needs_an_option(boxes, monkeypatch, capsys):
+    video, graph, masks = boxes
+    monkeypatch.setattr("lib.video.annotation.mask_files.LinkedVideo", lambda *_, **__: graph)
+    argv = [str(video), "--labels=masks", "--out_dir=out"]
+    for idx, label in ((0, 1), (2, 2)):
+        Image.fromarray(masks[idx] * (masks[idx] == label)).save(f"masks/{idx:05}.png")
+    error = fails_with(propagate_masks.main, argv, capsys)
+    assert all(part in error for part in ("frame 2", "label 1;", "--partial_masks", "--corrections"))
+    assert not list(Path().glob("out/**/*.*"))
+    assert np.unique(run([*argv, "--partial_masks"])[3]).tolist() == [0, 1, 2]
+    Image.fromarray(0 * masks[2]).save("masks/00002.png")  # A blank mask can only mean that the object ends.
+    assert not run(argv)[2:].any()
 
 
 def test_a_correction_without_the_number_of_its_frame_gets_advice_on_its_name(caplog):

@@ -201,12 +201,12 @@ def test_partial_masks_of_another_object_do_not_end_a_hidden_one(behind_a_post, 
     assert not caplog.messages
 
 
-def test_an_object_that_ends_abruptly_is_named_with_the_option(two_disks, caplog):
+def test_an_object_that_ends_abruptly_is_named(two_disks, caplog):
     graph, labels = two_disks
     second = labels[5] * (labels[5] == 2)
     np.testing.assert_array_equal(graph.propagate({0: labels[0], 5: second})[5], second)
     (message,) = caplog.messages
-    assert all(part in message for part in ("frame 5", "label 1;", "--partial_masks", "partial=True"))
+    assert message.endswith("at frame 5, whose mask lacks them: label 1")
 
 
 @pytest.mark.slow
