@@ -1,21 +1,25 @@
-"""Tune the inference settings of a checkpoint on a validation set, and store them in the checkpoint.
+"""Tune the inference settings of a checkpoint on a validation set, and store them in a copy of it.
 
 The search covers --pos_scale, --niter, --fine_factor and --merge_pos_scale of the inference scripts.
 """
 
 import argparse
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from lib import cli
-from lib.checkpoints.weights import LoadedModel, load_model
+from lib.checkpoints.weights import LoadedModel, load_model, read_checkpoint
 from lib.cli.datasets import open_dataset, open_flow, take_split
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.provenance import warn_of_training_images
 from lib.datasets.splits import FOR_TUNING
 from lib.evaluation.settings_choice import ChosenSettings, choose_settings
 from lib.files.atomic import check_output_file
+from lib.files.protection import Output, check_outputs
 from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
@@ -33,12 +37,10 @@ def main(argv: Sequence[str] | None = None) -> ChosenSettings:
     if str(args.weights) == NO_NETWORK:
         raise InputError(f"--weights {NO_NETWORK}: expected a checkpoint to store the settings in")
     loaded = load_checked_model(args)
-    if (args.out or args.weights).resolve() in SHIPPED_WEIGHTS.values():
-        raise InputError(f"{args.out or args.weights} is a pretrained model; name another file with --out")
-    if args.out:
-        check_output_file("out", args.out, (".pth", ".safetensors"))
-    else:
-        check_output_file("weights", args.weights, (args.weights.suffix.lower(),))
+    if args.out.resolve() in SHIPPED_WEIGHTS.values():
+        raise InputError(f"{args.out} is a pretrained model; name another file with --out")
+    check_output_file("out", args.out, (".pth", ".safetensors"))
+    check_outputs([Output(args.out, "out", partial(is_tuned_copy, args.weights))], [args.weights])
     device = resolve_device(args.device)
     segmenter = Segmenter(loaded.model, loaded.scales, device=device, merging=loaded.merging)
     dataset: Any = open_dataset(args, sources[0], *splits[sources[0]])
@@ -46,10 +48,22 @@ def main(argv: Sequence[str] | None = None) -> ChosenSettings:
         dataset = take_split(dataset, "tuning", FOR_TUNING)
         dataset.extras = cli.check_channels(args, loaded, dataset.extras)
     elif loaded.kind == COMPOSITE:
+        args.frame_gap = loaded.scales.frame_gap or 1
         open_flow(args, loaded.model, dataset)
     warn_of_training_images({args.weights.name: args.weights}, dataset, "validation data")
     figure = "mean_iou" if args.davis_root else "asa"
     return choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out)
+
+
+def is_tuned_copy(weights: Path, file: Path) -> bool:
+    """Return True if a file holds the network of a checkpoint with tuned settings."""
+    try:
+        tuned, original = read_checkpoint(file), read_checkpoint(weights)
+    except InputError:
+        return False
+    ours, theirs = original["weights"], tuned["weights"]
+    is_copy = ours.keys() == theirs.keys() and all(torch.equal(ours[name], theirs[name]) for name in ours)
+    return is_copy and tuned.get("has_chosen_settings", file.suffix.lower() != ".pth")  # Exports lack it.
 
 
 def load_checked_model(args: argparse.Namespace) -> LoadedModel:
@@ -69,7 +83,7 @@ def load_checked_model(args: argparse.Namespace) -> LoadedModel:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    parser = cli.Parser(__doc__, usage="--weights FILE [options]", examples=EXAMPLES)
+    parser = cli.Parser(__doc__, usage="--weights FILE --out FILE [options]", examples=EXAMPLES)
     parser.add_argument(
         "--weights",
         type=weight_file,
@@ -80,9 +94,9 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--out",
         type=Path,
+        required=True,
         metavar="FILE",
-        help="write the tuned checkpoint to this file; default: overwrite --weights, unless it is a "
-        "pretrained model",
+        help="write the tuned checkpoint to this file, which must be new or an earlier result for --weights",
     )
     data = parser.add_argument_group(
         "validation data (give exactly one source, which was not used for training)"

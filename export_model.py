@@ -12,6 +12,7 @@ from lib import cli
 from lib.checkpoints.weights import load_model
 from lib.cli.types import weight_file
 from lib.datasets.provenance import inherit_training_data
+from lib.files.protection import Output, check_outputs, is_any_file
 from lib.outputs.export import export_model
 
 EXAMPLES = (
@@ -43,7 +44,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> tuple[int, int, float]:
     args = build_parser().parse_args(argv)
-
+    check_outputs([Output(args.out, "out", is_any_file)], [args.weights])
     return export_model(load_model(args.weights), args.out, inherit_training_data([args.weights]))
 
 

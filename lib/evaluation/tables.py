@@ -18,7 +18,7 @@ from scipy.integrate import trapezoid
 
 from lib.files.atomic import atomic_path
 from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, SPIXEL_METRICS, Metric
-from lib.outputs.spreadsheets import open_table
+from lib.outputs.spreadsheets import is_empty, open_table
 from lib.runtime.defaults import BASE
 
 Row = dict[str, Any]
@@ -201,7 +201,7 @@ def markdown_table(rows: Sequence[Row], metrics: Iterable[Metric], *, with_image
         for row in rows:
             value = row.get(name)
             style = _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
-            cells.append("" if value is None else format(value, style))
+            cells.append("" if is_empty(value) else format(value, style))
         if not any(cells[1:]):
             continue
         width = max(3, *map(len, cells))
@@ -296,7 +296,7 @@ def write_text(path: Path, text: str) -> None:
 
 
 def write_csv(path: Path, rows: Sequence[Row]) -> None:
-    """Write rows with numbers in full precision; None and missing values become empty cells."""
+    """Write rows with numbers in full precision; None, NaN and missing values become empty cells."""
     columns = list(dict.fromkeys(name for row in rows for name in row))
     with atomic_path(path) as temporary, open_table(temporary, columns, is_for_programs=True) as write_rows:
         write_rows(rows)

@@ -7,6 +7,7 @@ it in the file. Other formats get a seal, which holds a checksum of all bytes.
 import base64
 import mmap
 import re
+import zipfile
 import zlib
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from PIL import ExifTags, Image
 from PIL.PngImagePlugin import PngInfo
 
 SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
+_MARK = re.compile(rf"{SOFTWARE}( [0-9a-f]{{8}})?".encode())
 
 # This PNG text holds a checksum, by which the propagated masks that nobody has corrected are recognized.
 # Unlike the other marks, it does not keep a mask from being used as ground truth.
@@ -52,13 +54,13 @@ def read_mark(file: Path) -> str:
         content = opened.read(_REACH)
         opened.seek(max(0, file.stat().st_size - _REACH))
         content += opened.read(_REACH)
-    found = re.search(rf"{SOFTWARE}( [0-9a-f]{{8}})?".encode(), content)
+    found = _MARK.search(content)
     if found is None and content[:2] in (b"II", b"MM"):  # GDAL first writes where each strip of pixels is
         from tifffile import TiffFile  # takes time to load
 
         with suppress(Exception), TiffFile(file) as tiff:  # which raises many kinds
             text = str(tiff.pages.first.tags.valueof(ExifTags.Base.Software))
-            return text if text.startswith(SOFTWARE) else ""
+            found = _MARK.match(text.encode())
     return found[0].decode() if found else ""
 
 
@@ -104,6 +106,20 @@ def has_mark(file: Path, kind: str) -> bool:
     with suppress(OSError, SyntaxError, ValueError, Image.DecompressionBombError), Image.open(file) as image:
         return kind in image.info and image.info[kind] == _checksum(image)
     return False
+
+
+def add_blank_seal(file: Path) -> None:
+    """Add the `BLANK_SEAL` to a finished ZIP, SVG or JSON file, where its readers ignore it."""
+    match file.suffix.lower():
+        case ".zip" | ".npz":
+            with zipfile.ZipFile(file, "a") as archive:
+                archive.comment = BLANK_SEAL.encode()
+        case ".svg":
+            file.write_bytes(file.read_bytes() + f"<!-- {BLANK_SEAL} -->\n".encode())
+        case _:
+            file.write_bytes(
+                file.read_bytes().removesuffix(b"}") + f', "software": "{BLANK_SEAL}"}}'.encode()
+            )
 
 
 def seal(file: Path) -> None:

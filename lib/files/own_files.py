@@ -16,8 +16,8 @@ VIDEO_TICKS = 360_000  # per second in our overlays; a frame lasts a whole numbe
 
 # Files up to version 1.23 have no seal. These patterns match their first bytes, which editors reformat.
 _UNSEALED_STARTS = {
-    ".csv": rb"\xef\xbb\xbf(frame,time,label,[a-z_,]+,box_height|image,class,value,\S+,mean_\d+"
-    rb"|image,label,class,\S+,touches_border(,area_\w+|,mean_\d+)*)\r\n",
+    ".csv": rb"\xef\xbb\xbf(frame,time|image)(,(label|class|value|area\w*|n_pixels|n_objects"
+    rb"|centroid_[xy]|box_\w+|mean_\d+|touches_border))+\r\n",
     ".geojson": rb'{"type": "FeatureCollection", "features": \['
     rb'(]|{"type": "Feature", "properties": {"label": \d+, "size")',
     ".svg": rb'<svg xmlns="[^>]+ stroke="yellow" stroke-width="0.5">\r?\n<path data-label=',
@@ -35,6 +35,11 @@ def is_unedited(file: Path) -> bool:
             return _is_unsealed_output(file) if is_intact is None else is_intact
     except InputError:  # Our own files can be read.
         return False
+
+
+def is_unedited_table(file: Path, first_column: str) -> bool:
+    """Return True for an unedited table of the command whose tables start with this column."""
+    return is_unedited(file) and file.read_bytes().startswith(f"{first_column},".encode("utf-8-sig"))
 
 
 def has_unedited_layer(file: Path, layer: str) -> bool:

@@ -3,6 +3,7 @@
 import io
 import logging
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -76,6 +77,14 @@ def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
                 late = re.search(rb"eXIf((II|MM).*)", file.read(), re.DOTALL)
             exif.load(late[1] if late else b"")
         return (image.height, image.width), exif.get(ExifTags.Base.Orientation)
+
+
+def read_rgb_profile(path: Path) -> bytes | None:
+    """Return the ICC profile of an image file, if Pillow finds one that describes RGB values."""
+    with suppress(OSError, SyntaxError, ValueError, Image.DecompressionBombError), Image.open(path) as image:
+        profile = image.info.get("icc_profile")
+        return profile if isinstance(profile, bytes) and profile[16:20] == b"RGB " else None
+    return None
 
 
 def turn_upright(pixels: np.ndarray, image: Image.Image) -> np.ndarray:

@@ -24,7 +24,7 @@ Stage: TypeAlias = Callable[[Path], AbstractContextManager[Path]]  # yields a te
 
 
 def is_any_file(path: Path) -> bool:
-    """Serve as `Output.is_own` for an overlay whose file the user has named."""
+    """Serve as `Output.is_own` for a file that the user has named for an overlay or an export."""
     return True
 
 
@@ -55,7 +55,7 @@ def check_outputs(outputs: Iterable[Output], inputs: Iterable[Path]) -> None:
         path, option = output.path, f"`{output.parameter}`"
         if other := users.get(resolve(path)):
             raise InputError(f"{option} and {other} are the same file, {path}; choose another name")
-        users[resolve(path)] = f"another output of {option}"
+        users[resolve(path)] = "another output"
         if output.is_protected:
             text = f"{path} would be overwritten, but it is not an unedited result of this command"
             raise InputError(f"{text}; move it away, or choose another {option}")
@@ -74,9 +74,9 @@ def replace_together(outputs: Iterable[Output]) -> Iterator[Stage]:
     def stage(path: Path) -> Iterator[Path]:
         with write_beside(path) as temporary:
             path.parent.mkdir(parents=True, exist_ok=True)
-            staged[path] = temporary
             yield temporary
             seal(temporary)
+        staged[path] = temporary
 
     try:
         yield stage

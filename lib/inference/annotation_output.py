@@ -1,29 +1,14 @@
-"""Protect existing annotation files, and collect the annotations of many images in one COCO file."""
+"""Collect the annotations of many images in one COCO file."""
 
-import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from lib.files.atomic import atomic_path, locked
-from lib.files.ground_truth.annotation_files import SUPERPIXEL
-from lib.files.ground_truth.labels import read_files
+from lib.files.atomic import locked
+from lib.files.marks import add_blank_seal
+from lib.files.protection import Output, replace_together
 from lib.outputs.annotations import join_coco, split_coco
-from lib.runtime.errors import InputError
-
-
-def check_replaceable(path: Path) -> None:
-    """Raise `InputError` if an existing annotation file holds anything but unnamed superpixels."""
-    if not path.exists():
-        return
-    content = path.read_bytes().strip() if path.suffix.lower() == ".json" else b""
-    is_foreign = bool(content) and f'"{SUPERPIXEL}"'.encode() not in content
-    with suppress(ValueError, KeyError, TypeError):  # COCO boxes and keypoints have a category, but no mask.
-        is_foreign |= any(category["name"] != SUPERPIXEL for category in json.loads(content)["categories"])
-    if is_foreign or read_files([path], is_truth=True):
-        text = f"{path} contains annotations or other data that would be lost; choose another name"
-        raise InputError(text, parameter="save_annotations")
 
 
 def parts_folder(path: Path) -> Path:
@@ -32,10 +17,10 @@ def parts_folder(path: Path) -> Path:
 
 
 def read_joined(path: Path) -> dict[str, str]:
-    """Return the part of each image in a COCO file; nothing for a file that is empty or of another format."""
+    """Return the part of each image in a COCO file; nothing if it is missing or has another format."""
     try:
-        return split_coco(path)
-    except (ValueError, KeyError, TypeError):
+        return split_coco(path.read_bytes())
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
         return {}
 
 
@@ -45,8 +30,9 @@ def join_parts(path: Path, parts: Mapping[str, Path]) -> None:
         written = {name: part.read_text() for name, part in parts.items() if part.exists()}
         contents = read_joined(path) | written
         if contents.keys() & parts.keys():
-            with atomic_path(path) as temporary:
-                temporary.write_text(join_coco({name: contents[name] for name in parts if name in contents}))
+            with replace_together([Output(path, "save_annotations")]) as stage, stage(path) as to:
+                to.write_text(join_coco({name: contents[name] for name in parts if name in contents}))
+                add_blank_seal(to)
         for part in parts.values():
             part.unlink(missing_ok=True)
         for folder, *_ in os.walk(parts_folder(path), topdown=False):

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
@@ -11,9 +10,9 @@ from pathlib import Path
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.constraints import read_inside
 from lib.datasets.sources import Sources, read_inputs
-from lib.files.atomic import atomic_path
 from lib.files.ground_truth.label_maps import LabelMapFile
 from lib.files.images import ImageReader, has_grid_of, read_image_shape
+from lib.files.protection import replace_together
 from lib.files.tiff import has_windows
 from lib.inference.jobs import ImageJob
 from lib.inference.options import ImageOptions
@@ -50,7 +49,7 @@ def segment_large_image(
     _check_whole_outputs(others, job.image, shape, options.spixel_size)
     n_threads = count_threads(segmenter.device, 0, 1 if options.compile else options.batchsize)
     with (
-        ExitStack() as files,
+        replace_together(job.files.data_outputs) as stage,
         stop_flag.raises_at_once(),
         open_scheduler(options.scheduler, n_threads) as scheduler,
     ):
@@ -63,7 +62,8 @@ def segment_large_image(
         for kind, write in writers.items():
             path = getattr(job.files, kind)
             if path is not None and path not in others.paths:
-                write(scheduler, files.enter_context(atomic_path(path)))
+                with stage(path) as to:
+                    write(scheduler, to)
         if others.paths:
             labels, image_rgb = assemble(whole(shape), result.tiles), result.plan_showing(whole(shape))()
             regions = Superpixels(labels, image_rgb, result.n_spixels)

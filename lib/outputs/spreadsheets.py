@@ -1,6 +1,7 @@
 """Write CSV files in which names stay text when a spreadsheet opens them."""
 
 import csv
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,17 +13,24 @@ _MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 _NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
 
 
+def is_empty(value: Any) -> bool:
+    """Return True for the values that a table leaves empty: None and NaN."""
+    return value is None or (isinstance(value, float) and math.isnan(value))
+
+
 @contextmanager
 def open_table(
     path: Path, columns: Sequence[str], *, is_for_programs: bool = False
 ) -> Iterator[Callable[[Iterable[Mapping[str, Any]]], None]]:
-    """Yield a function that appends rows to a new CSV file. None and missing values become empty cells.
+    """Yield a function that appends rows to a new CSV file. Missing values become empty cells.
 
     The file starts with the byte order mark that Excel needs to read UTF-8. A table that `is_for_programs`
     has none, and keeps names that consist of digits, because they are IDs by which its rows are joined.
     """
 
     def to_cell(value: Any) -> Any:
+        if is_empty(value):
+            return ""
         is_name = isinstance(value, str) and not (is_for_programs and value.isdecimal())
         return f"'{value}" if is_name and _NOT_TEXT.fullmatch(value) else value
 

@@ -138,7 +138,7 @@ def test_settings_are_tuned_on_val(base_weights, monkeypatch):
     monkeypatch.setattr(
         choose_settings, "choose_settings", lambda segmenter, dataset, *_, **__: markers(dataset)
     )
-    assert choose_settings.main([f"--weights={base_weights}", "--data_root=data"]) == [5, 6]
+    assert choose_settings.main([f"--weights={base_weights}", "--data_root=data", "--out=o.pth"]) == [5, 6]
 
 
 @pytest.mark.parametrize("truth", ["groundTruth", "ground_truth"])

@@ -190,7 +190,7 @@ def test_one_file_of_annotations_for_several_images(photos, tmp_path):
 )
 def test_annotations_without_masks_are_not_overwritten(photos, tmp_path, images, content):
     (tmp_path / "all.json").write_text(json.dumps(content))
-    with pytest.raises(InputError, match=r"all\.json contains .* would be lost"):
+    with pytest.raises(InputError, match=r"all\.json would be overwritten"):
         segment(images, "--save_annotations=all.json")
     assert json.loads((tmp_path / "all.json").read_text()) == content
 

@@ -1,6 +1,5 @@
 """The default cost of a merge follows the formula in docs/method.md, and users can replace it."""
 
-
 import numpy as np
 import pytest
 import torch

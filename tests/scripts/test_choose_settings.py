@@ -9,6 +9,7 @@ from PIL import Image
 import choose_settings
 from helpers import fails_with, make_quadrants
 from lib.checkpoints.weights import LoadedModel, load_model, read_checkpoint, save_checkpoint
+from lib.runtime.defaults import SHIPPED_WEIGHTS
 from model import CompositeSSNModel
 
 
@@ -37,6 +38,8 @@ def test_settings_are_chosen_and_stored(base_weights, own_data, tmp_path, suffix
     for name, value in read_checkpoint(base_weights)["weights"].items():
         assert stored.model.state_dict()[name].equal(value), name
     assert caplog.messages[-1] == f"settings of {out}: {chosen}"
+    assert choose_settings.is_tuned_copy(base_weights, out)  # so the command can be repeated
+    assert not choose_settings.is_tuned_copy(out, base_weights)
 
 
 @pytest.mark.slow
@@ -47,12 +50,13 @@ def test_composite_of_depth(base_weights, own_data, tmp_path, capsys):
     save_checkpoint({"weights": model.state_dict(), **LoadedModel(model, scales).settings()}, weights)
     (tmp_path / "depth").mkdir()
     np.save(tmp_path / "depth/0.npy", np.float32(1 + np.load(own_data / "0.npy")))
-    argv = [f"--weights={weights}", f"--data_root={own_data}", "--device=cpu"]
+    out = tmp_path / "tuned.pth"
+    argv = [f"--weights={weights}", f"--data_root={own_data}", f"--out={out}", "--device=cpu"]
     assert "give --extra" in fails_with(choose_settings.main, argv, capsys)
     chosen = choose_settings.main([*argv, f"--extra={tmp_path / 'depth'}"])
-    stored = load_model(weights)
+    stored = load_model(out)
     assert (stored.scales.pos_scale, stored.model.n_iter, stored.merging) == chosen
-    assert read_checkpoint(weights)["has_chosen_settings"]
+    assert read_checkpoint(out)["has_chosen_settings"]
 
 
 ONE_SOURCE = "give one of --bsds_root, --data_root and --davis_root"
@@ -65,7 +69,9 @@ ONE_SOURCE = "give one of --bsds_root, --data_root and --davis_root"
         (["--weights={base}", "--data_root={own}", "--bsds_root={tmp}"], ONE_SOURCE),
         (["--weights=none", "--data_root={own}"], "--weights none: expected a checkpoint"),
         (["--weights={tmp}/no.pth", "--data_root={own}"], "no checkpoint {tmp}/no.pth"),
-        (["--weights=fast", "--data_root={own}"], "fast_model.pth is a pretrained model; .* with --out"),
+        (["--weights={base}", "--data_root={own}", "--out={fast}"], "fast_model.pth is a pretrained model"),
+        (["--weights={base}", "--data_root={own}", "--out={base}"], "--out and an input are the same file"),
+        (["--weights={base}", "--data_root={own}", "--out={composite}"], "{composite} would be overwritten"),
         (["--weights={base}", "--data_root={own}", "--out={tmp}/o.png"], "--out {tmp}/o.png: .*in .pth"),
         (["--weights={composite}", "--data_root={own}"], "{composite} is a composite model for optical flow"),
         (["--weights={base}", "--data_root={own}", "--davis_optflow_folder={tmp}"], "is for a composite"),
@@ -78,8 +84,13 @@ def test_bad_options(argv, expected, base_weights, composite_weights, own_data, 
     Image.new("RGB", (30, 20)).save(small / "a.png")
     np.save(small / "a.npy", np.zeros((20, 30), np.int32))
     paths = {"base": base_weights, "composite": composite_weights, "own": own_data}
-    paths |= {"tmp": tmp_path, "small": small}
-    content = base_weights.read_bytes()
+    paths |= {"tmp": tmp_path, "small": small, "fast": SHIPPED_WEIGHTS["fast"]}
+    content, argv = base_weights.read_bytes(), ["--out={tmp}/tuned.pth", *argv]
     error = fails_with(choose_settings.main, [option.format(**paths) for option in argv], capsys)
     assert re.search(expected.format(**paths), error)
     assert base_weights.read_bytes() == content
+
+
+def test_the_output_must_be_named(base_weights, own_data, capsys):
+    argv = [f"--weights={base_weights}", f"--data_root={own_data}"]
+    assert "required: --out" in fails_with(choose_settings.main, argv, capsys)

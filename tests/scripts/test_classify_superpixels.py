@@ -26,6 +26,7 @@ from lib.inference.classification import fitting
 from lib.inference.classification.classes import find_classes
 from lib.outputs.annotations import objects_to_coco, objects_to_labelme
 from lib.runtime.errors import InputError, RunError
+from lib.segmenter import Segmenter
 
 COLORS = np.array([(25, 25, 35), (220, 70, 60), (70, 110, 230)])  # background, and two kinds of cells
 
@@ -334,7 +335,7 @@ def test_the_ground_truth_is_never_overwritten():
     Path("annotated/masks").mkdir()
     before = Path("annotated/image_a.png").rename("annotated/masks/image_a.png").read_bytes()
     Image.fromarray(draw_cells(1)[0]).save("others/image_a.png")
-    with pytest.raises(InputError, match="ground truth"):
+    with pytest.raises(InputError, match="an input are the same file"):
         classify("--out_dir=annotated")
     assert Path("annotated/masks/image_a.png").read_bytes() == before
 
@@ -426,7 +427,7 @@ def read_objects(image):
         return [row for row in csv.DictReader(file) if row["image"] == image]
 
 
-def test_the_same_cells_are_measured_alike_however_they_are_stored(caplog):
+def test_the_same_cells_are_measured_alike_however_they_are_stored():
     annotate_gray(np.uint16(257))
     image, inverting = draw_gray_cells(1)[0], np.tile(np.arange(255, -1, -1, dtype=np.uint16) * 256, (3, 1))
     color_map_tag = 320, "H", inverting.size, inverting.ravel().tolist()  # Old tifffile needs it for 16 bits.
@@ -441,7 +442,6 @@ def test_the_same_cells_are_measured_alike_however_they_are_stored(caplog):
         scale = {"resolution": (count, count), "metadata": {"unit": unit}}
         tifffile.imwrite(f"others/{name}", pixels, imagej=True, **scale, **options)
     classify("--label_maps=classes")
-    assert "common scale" not in caplog.text
     expected = read_objects("plain.tif")
     assert [float(row["mean_1"]) for row in expected] == pytest.approx([100, 100, 220, 220], abs=5)
     for name, (pixels, *_) in files.items():
@@ -456,15 +456,57 @@ def test_the_same_cells_are_measured_alike_however_they_are_stored(caplog):
             )
 
 
-def test_values_without_a_common_scale_are_compared_as_stored_with_a_warning(caplog):
+@pytest.mark.parametrize(("dtype", "found"), [("float32", "floats"), ("uint16", "no value above 223")])
+def test_values_without_a_common_scale_need_a_range(dtype, found):
     annotate_gray(np.uint8(1))
     image, classes = draw_gray_cells(1)
-    for dtype in ("float32", "uint16"):
-        tifffile.imwrite(f"others/{dtype}.tif", image.astype(dtype))
+    tifffile.imwrite("others/b.tif", image.astype(dtype))
+    with pytest.raises(InputError, match=f"{found}.* no common scale.*value_range"):
+        classify("--label_maps=classes")
+    assert not Path("classes/masks").exists()
+    classify("--label_maps=classes", "--value_range", "0", "255")
+    assert np.mean(np.asarray(Image.open("classes/masks/b.png")) == classes) > 0.98
+
+
+def test_a_dark_image_has_the_scale_of_the_others_of_its_bit_depth():
+    annotate_gray(np.uint8(1))
+    image, classes = draw_gray_cells(1)
+    tifffile.imwrite("others/bright.tif", image * np.uint16(257))
+    tifffile.imwrite("others/dark.tif", image.astype(np.uint16))
     classify("--label_maps=classes")
-    assert "float32.tif has floats, so no common scale" in caplog.text
-    assert "uint16.tif has 16 bits but no value above 223" in caplog.text
-    assert np.mean(np.asarray(Image.open("classes/masks/uint16.png")) == classes) > 0.98
+    assert np.mean(np.asarray(Image.open("classes/masks/bright.png")) == classes) > 0.98
+
+
+@pytest.mark.parametrize("name", ["masks/b.png", "objects/b.png", "classes.csv", "objects.csv"])
+def test_only_unedited_results_are_replaced(name, monkeypatch):
+    annotate_gray(np.uint8(1))
+    tifffile.imwrite("others/b.tif", draw_gray_cells(1)[0])
+    classify("--label_maps=classes")
+    classify("--label_maps=classes")
+    file = Path("classes", name)
+    if file.suffix == ".png":
+        with Image.open(file) as image:
+            image.putpixel((0, 0), 1)
+            image.save(file, exif=image.getexif())
+    else:
+        file.write_bytes(file.read_bytes().replace(b"b.tif", b"c.tif"))
+    monkeypatch.setattr(Segmenter, "encode", None)
+    with pytest.raises(InputError, match=f"{file.name} would be overwritten.*out_dir"):
+        classify("--label_maps=classes")
+
+
+def test_a_cancelled_run_leaves_the_earlier_results_whole(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    annotate_gray(np.uint8(1))
+    tifffile.imwrite("others/b.tif", draw_gray_cells(1)[0])
+    classify("--label_maps=classes")
+    before = {file: file.read_bytes() for file in Path("classes").rglob("*.*")}
+    monkeypatch.setattr("lib.inference.classification.outputs.write_table", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        classify("--label_maps=classes", "--spixel_size=20")
+    assert {file: file.read_bytes() for file in Path("classes").rglob("*.*")} == before
 
 
 def test_extra_channels_of_another_bit_depth_are_on_the_same_scale():

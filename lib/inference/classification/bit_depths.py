@@ -1,17 +1,17 @@
 """Bring the stored values of images with different bit depths to one scale."""
 
-import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from lib.files.reading import StoredImage
-from lib.runtime.notices import log_once
+from lib.files.images import ImageReader
+from lib.runtime.errors import InputError
 
-logger = logging.getLogger(__name__)
-
-_MIN_USED_RANGE = 1 / 4  # Below this fraction, a file may hold the values of a sensor with fewer bits.
+_MIN_USED_RANGE = 1 / 4  # Below this fraction, files may hold the values of a sensor with fewer bits.
 
 
 class BitDepth(NamedTuple):
@@ -22,30 +22,37 @@ class BitDepth(NamedTuple):
     white: int = 0  # the largest possible value; 0 if the type implies no scale
     largest: int = 0  # of the values in the file
 
-    @classmethod
-    def of(cls, file: Path, stored: StoredImage) -> "BitDepth":
-        dtype = stored.pixels.dtype
-        if dtype.kind != "u" or dtype.itemsize > 2:
-            return cls(file, "floats" if dtype.kind == "f" else f"{dtype.name} values")
-        white = stored.white or np.iinfo(dtype).max
-        largest = max(int(np.ma.filled(band, 0).max()) for band in stored.split_bands().values())
-        return cls(file, f"{white.bit_length()} bits", white, largest)
 
-    def factor_to(self, other: "BitDepth") -> float:
-        """Return the factor that brings values to the scale of another file, and warn if it is a guess."""
-        if self.name == other.name:
-            return 1
-        narrow, wide = sorted((self, other), key=lambda each: each.white)
-        is_scaled = narrow.white > 0 and wide.largest > narrow.white
-        if not is_scaled or wide.largest < _MIN_USED_RANGE * wide.white:
-            used = f" but no value above {wide.largest}" if narrow.white else ""
-            assumed = (
-                "their full ranges are assumed to match" if is_scaled else "values are compared as stored"
-            )
-            text = (
-                "%s has %s%s, and %s has %s, so no common scale follows from such files; %s, which may give "
-                "wrong classes; convert all images to one data type and bit depth"
-            )
-            files = wide.file, wide.name, used, narrow.file, narrow.name
-            log_once(logger, (wide.name, narrow.name, assumed), text, *files, assumed)
-        return other.white / self.white if is_scaled else 1
+def find_factors(files: Iterable[Path], reader: ImageReader, advice: str) -> dict[Path, float]:
+    """Return the factor that brings the values of each readable file to the scale of the first one.
+
+    If the files imply no common scale, the `value_range` of the reader states that their values are
+    comparable as they are. Without one, this raises an `InputError` that ends with the `advice`.
+    """
+    depths = []
+    for file in dict.fromkeys(files):
+        with suppress(InputError):  # The error is reported when the image is classified.
+            depths.append(_read_depth(file, reader))
+    brightest = {each.name: each for each in sorted(depths, key=attrgetter("largest"))}
+    if len(brightest) <= 1:
+        return {}
+    narrow, *wider = sorted(brightest.values(), key=attrgetter("white"))
+    for wide in wider:
+        if narrow.white and wide.largest > narrow.white and wide.largest >= _MIN_USED_RANGE * wide.white:
+            continue
+        if reader.value_range is not None:
+            return {}
+        used = f" but no value above {wide.largest}" if narrow.white else ""
+        found = f"{wide.file} has {wide.name}{used}, and {narrow.file} has {narrow.name}"
+        raise InputError(f"{found}, so their values have no common scale; {advice}")
+    return {each.file: depths[0].white / each.white for each in depths}
+
+
+def _read_depth(file: Path, reader: ImageReader) -> BitDepth:
+    stored = reader.read_whole(file)
+    dtype = stored.pixels.dtype
+    if dtype.kind != "u" or dtype.itemsize > 2:
+        return BitDepth(file, "floats" if dtype.kind == "f" else f"{dtype.name} values")
+    white = stored.white or np.iinfo(dtype).max
+    largest = max(int(np.ma.filled(band, 0).max()) for band in stored.split_bands().values())
+    return BitDepth(file, f"{white.bit_length()} bits", white, largest)

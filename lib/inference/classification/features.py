@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy.sparse import csr_array
 
-from lib.datasets.channels import ChannelFiles, ValueFile
+from lib.datasets.channels import ChannelFiles
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
-from lib.files.reading import StoredImage
 from lib.files.values import read_bands
-from lib.inference.classification.bit_depths import BitDepth
+from lib.inference.classification.bit_depths import find_factors
 from lib.inference.jobs import count_pixels
 from lib.pipeline.plan import choose_factor
 from lib.pipeline.preprocessing.image import Picture
@@ -54,7 +53,7 @@ class FeatureReader:
     spixel_size: float
     reader: ImageReader
     _first: tuple[Path, str] | None = None  # the first image, and its bands in words
-    _depths: dict[int, BitDepth] = field(default_factory=dict)  # of the first image and of its extra files
+    _factors: dict[Path, float] = field(default_factory=dict)  # to the common scale, unless that is 1
 
     def check_memory(self, files: Iterable[Path]) -> None:
         """Raise an InputError if an image is too large, before it is read."""
@@ -66,6 +65,17 @@ class FeatureReader:
             check_memory(
                 n_bytes * math.prod(shape), f"classifying {file}", "split it, or raise `spixel_size`"
             )
+
+    def match_scales(self, images: Sequence[Path], extras: Iterable[ChannelFiles | None]) -> None:
+        """Find one scale for all images, and one for each extra channel, or raise an InputError."""
+        advice = "convert them to one data type and bit depth"
+        own = set(images)
+        with stop_flag.raises_at_once():
+            of_images = f"{advice}, or give `value_range` if equal values mean equal brightness"
+            self._factors = find_factors(images, self.reader, of_images)
+            for files in zip(*(extra.files for extra in extras if extra), strict=False):
+                separate = [file for file in files if file not in own and is_image(file)]
+                self._factors |= find_factors(separate, DEFAULT_READER, advice)
 
     def __call__(self, file: Path, extra: Any = None) -> DescribedImage:
         with stop_flag.raises_at_once(), working_on(file):
@@ -80,11 +90,14 @@ class FeatureReader:
                 log_once(logger, "translucent", text, file)
             # Each image has its own scaling, but absolute intensities often define a class.
             whole = self.reader.read_whole(file)
-            bands, factor = whole.split_bands(), self._find_factor(0, file, whole)
+            bands, factor = whole.split_bands(), self._factors.get(file, 1)
             stored = [(each, factor) for each in bands.values()] * (3 if len(bands) == 1 else 1)
             extras = []
             if picture.extra is not None:
-                factors = self._find_extra_factors(extra, picture.shape, factor)
+                parts = extra.read_unresized(picture.shape)
+                factors = [
+                    self._factors.get(each.path, 1) for each, part in parts for _ in range(part.shape[2])
+                ]
                 extras = list(zip(np.moveaxis(picture.extra, 2, 0), factors, strict=False))
             self._check_bands(file, len(stored), len(extras))
             regions, learned, boundaries = self.segment(picture)
@@ -105,21 +118,6 @@ class FeatureReader:
         boundaries = upsample_cells(255 * boundaries[..., None], regions.reduced_by, labels.shape)
         boundaries = np.rint(boundaries[..., 0]).astype(np.uint8)
         return regions, means, paste_values(boundaries, 0, window=window, shape=picture.shape)
-
-    def _find_factor(self, idx: int, file: Path, stored: StoredImage) -> float:
-        """Return the factor to the scale of the first image, or from `idx` 1 on, of its extra files."""
-        depth = BitDepth.of(file, stored)
-        return depth.factor_to(self._depths.setdefault(idx, depth))
-
-    def _find_extra_factors(self, extra: ChannelFiles, shape: tuple[int, int], own: float) -> list[float]:
-        """Return the factor of each extra channel. `own` is the factor of the bands of the image."""
-        factors = []
-        for idx, (source, values) in enumerate(extra.read_unresized(shape), start=1):
-            factor = own if source.path == extra.image else 1
-            if isinstance(source, ValueFile) and source.path != extra.image and is_image(source.path):
-                factor = self._find_factor(idx, source.path, DEFAULT_READER.read_whole(source.path))
-            factors += values.shape[2] * [factor]
-        return factors
 
     def _check_bands(self, file: Path, n_bands: int, n_extra: int) -> None:
         found = "1 or 3 bands" if n_bands == 3 else f"{n_bands} bands"

@@ -3,7 +3,7 @@
 import logging
 import os
 from collections.abc import Sequence
-from contextlib import ExitStack
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
@@ -13,10 +13,11 @@ from scipy import ndimage
 from tqdm import tqdm
 
 from lib.files.areas import read_pixel_areas
-from lib.files.atomic import atomic_path, check_distinct, real_path
 from lib.files.gdal import is_geotiff
 from lib.files.ground_truth.legends import BACKGROUND
 from lib.files.images import ImageReader
+from lib.files.own_files import is_unedited_table
+from lib.files.protection import Output, Stage, replace_together
 from lib.inference.classification.classes import Classes
 from lib.inference.classification.features import DescribedImage, FeatureReader
 from lib.inference.classification.fitting import Classifier
@@ -24,7 +25,14 @@ from lib.inference.classification.objects import NO_SPLIT, CountingRule, find_ob
 from lib.inference.jobs import ImageJob
 from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend, label_colors
 from lib.outputs.tables import Table, average, write_table
-from lib.outputs.writing import MAX_PNG_LABEL, write_labels, write_outlines, write_picture
+from lib.outputs.writing import (
+    MAX_PNG_LABEL,
+    find_profile,
+    outlines_output,
+    write_labels,
+    write_outlines,
+    write_picture,
+)
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.notices import RESULT, hides_progress
@@ -43,13 +51,18 @@ class Prediction(NamedTuple):
     n_specks: list[int]
 
 
-def check_outputs(jobs: Sequence[ImageJob], out_dir: Path, label_files: Sequence[Path]) -> None:
-    """Raise an InputError if an output could replace the ground truth. A GeoPackage only gets a new layer."""
-    outputs = [path for job in jobs for path in job.files.paths if path.suffix.lower() != ".gpkg"]
-    for job, folder, suffix in product(jobs, ("masks", "objects"), (".png", ".tif")):
-        outputs.append(out_dir / folder / job.overlay.relative_to(out_dir / "overlays").with_suffix(suffix))
-    distinct = set(map(real_path, outputs))
-    check_distinct(product(label_files, ["the ground truth"]), product(distinct, ["an output"]))
+def list_outputs(jobs: Sequence[ImageJob], out_dir: Path) -> list[Output]:
+    """Return all files that `classify_images` may write. The format of a map depends on its values."""
+    is_own = partial(is_unedited_table, first_column="image")
+    outputs = [Output(out_dir / name, "out_dir", is_own) for name in ("classes.csv", "objects.csv")]
+    for job in jobs:
+        name = job.overlay.relative_to(out_dir / "overlays")
+        outputs.append(Output(job.overlay, "out_dir"))
+        for folder, suffix in product(("masks", "objects"), (".png", ".tif")):
+            outputs.append(Output(out_dir / folder / name.with_suffix(suffix), "out_dir"))
+        if job.files.outlines:
+            outputs.append(outlines_output(job.files.outlines, "objects"))
+    return outputs
 
 
 def classify_images(
@@ -60,30 +73,32 @@ def classify_images(
     out_dir: Path,
     model_name: str,
 ) -> None:
-    """Write the files of each image, and both tables. An unreadable image is skipped."""
+    """Write the files of each image, and both tables, all at the end. An unreadable image is skipped."""
     root = os.path.commonpath([job.image.absolute().parent for job in jobs])
     of_classes, of_objects, n_specks = {}, {}, np.zeros(len(classes.names), int)
-    for job in tqdm(jobs, "classifying", unit="image", disable=hides_progress()):
-        try:
-            image = reader(job.image, job.extra)
-            prediction = _predict(classifier, classes, image)
-            name = Path(os.path.relpath(job.image, root)).as_posix()
-            _write_files(prediction, classes, image, job, out_dir, model_name, reader.reader)
-            of_classes[name], of_objects[name] = _measure(
-                prediction, classes, image, job.image, reader.reader
-            )
-            n_specks += prediction.n_specks
-            del image, prediction  # The next image needs their memory.
-        except InputError as error:
-            logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+    with replace_together(list_outputs(jobs, out_dir)) as stage:
+        for job in tqdm(jobs, "classifying", unit="image", disable=hides_progress()):
+            try:
+                image = reader(job.image, job.extra)
+                prediction = _predict(classifier, classes, image)
+                tables = _measure(prediction, classes, image, job.image, reader.reader)
+                _write_files(prediction, classes, image, job, out_dir, model_name, reader.reader, stage)
+                name = Path(os.path.relpath(job.image, root)).as_posix()
+                of_classes[name], of_objects[name] = tables
+                n_specks += prediction.n_specks
+                del image, prediction  # The next image needs their memory.
+            except InputError as error:
+                logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+        if of_classes:
+            with stage(out_dir / "classes.csv") as to:
+                write_table(of_classes, to)
+            with stage(out_dir / "objects.csv") as to:
+                write_table(of_objects, to)
     for idx, rule in classifier.rules.items():
         effect = "count as one" if rule.prominence == NO_SPLIT else "are separated"
         text = "%s: touching objects %s; %d specks below %.1f pixels are not counted, see `min_object_area`"
         logger.info(text, classes.names[idx], effect, n_specks[idx], rule.min_area)
     if of_classes:
-        for name, tables in ("classes.csv", of_classes), ("objects.csv", of_objects):
-            with atomic_path(out_dir / name) as to:
-                write_table(tables, to)
         n_objects = sum(len(table["label"]) for table in of_objects.values())
         logger.info("%d objects are listed in %s", n_objects, out_dir / "objects.csv")
         text = "%d images classified; masks, overlays and classes.csv are in %s"
@@ -142,8 +157,9 @@ def _write_files(
     out_dir: Path,
     model_name: str,
     reader: ImageReader,
+    stage: Stage,
 ) -> None:
-    """Write all files of an image, or none. A map is a PNG file unless it needs the features of TIFF."""
+    """Write the files of an image. A map is a PNG file unless it needs the features of TIFF."""
     indices, objects, names, *_ = prediction
     numbers, image_rgb = np.arange(len(classes.names)), image.regions.image_rgb
     colors = np.rint(label_colors(numbers)).astype(int).tolist()
@@ -155,18 +171,15 @@ def _write_files(
     is_tiff = image.has_nodata or is_geotiff(job.image) or max(classes.values) > MAX_PNG_LABEL
     mask = np.array([*classes.values, OUTSIDE if is_tiff else BACKGROUND], np.int32)[indices]
     name = job.overlay.relative_to(out_dir / "overlays")
-    with ExitStack() as stack:
-
-        def open_file(path: Path, *, as_tiff: bool = False) -> Path:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            return stack.enter_context(atomic_path(path.with_suffix(".tif") if as_tiff else path))
-
-        write_picture(overlay, open_file(job.overlay))
-        to = open_file(out_dir / "masks" / name, as_tiff=is_tiff)
+    if outlines := job.files.outlines:  # They come first, because only they can be rejected.
+        regions = Superpixels(objects, image_rgb, len(names))
+        of_objects = [(name, colors[classes.names.index(name)]) for name in names]
+        with stage(outlines) as to:
+            write_outlines(regions, job.image, 0, outlines, to, reader, of_objects)
+    with stage(job.overlay) as to:
+        write_picture(overlay, to, find_profile(job.image, reader))
+    tiff_name = name.with_suffix(".tif")
+    with stage(out_dir / "masks" / (tiff_name if is_tiff else name)) as to:
         write_labels(mask, job.image, model_name, to, palette)
-        to = open_file(out_dir / "objects" / name, as_tiff=is_tiff or len(names) > MAX_PNG_LABEL)
+    with stage(out_dir / "objects" / (tiff_name if is_tiff or len(names) > MAX_PNG_LABEL else name)) as to:
         write_labels(objects + 1, job.image, model_name, to)
-        if outlines := job.files.outlines:
-            regions = Superpixels(objects, image_rgb, len(names))
-            of_objects = [(name, colors[classes.names.index(name)]) for name in names]
-            write_outlines(regions, job.image, 0, outlines, open_file(outlines), reader, of_objects)

@@ -18,12 +18,12 @@ from lib.datasets.sources import Sources, read_inputs
 from lib.files.gdal import GEO_TAGS, NODATA_TAG, is_geotiff
 from lib.files.geotiff import choose_label_type, to_label_geotiff
 from lib.files.images import read_place
-from lib.files.marks import SOFTWARE
+from lib.files.marks import BLANK_SEAL
 from lib.inference.tiles.grid import TileLabels, assemble, overlapping, relative_to, widen
 from lib.inference.tiles.scheduling import Scheduler
 from lib.outputs.drawing import boundary_width, draw_mean_colors
 from lib.outputs.geopackage import Polygons, describe_superpixels, write_polygons
-from lib.outputs.writing import OutputStyle, describe_model
+from lib.outputs.writing import OutputStyle, describe_model, find_profile
 from lib.pipeline.preprocessing.raw_image import Contrast
 from lib.pipeline.preprocessing.scaling import show_image
 from lib.pipeline.regions.connectivity import OUTSIDE
@@ -31,6 +31,7 @@ from lib.runtime.defaults import Region
 from lib.superpixels import Superpixels
 
 _BLOCK = 256  # side of the tiles of a TIFF file, in pixels
+_ICC_TAG = 34675
 _STRIP_PIXELS = 2**23  # are drawn and compressed in one task
 _MAX_CLASSIC_BYTES = 2**32 - 2**26  # Larger files are BigTIFF, which fewer programs open.
 
@@ -84,6 +85,8 @@ def write_tiled_overlay(
         drawing = style._replace(width=width), result.plan_showing(region), overlapping(region, result.tiles)
         tasks.append(delayed(_encode_overlay)(strip, region, *drawing))
     strips, tags = scheduler.stream(tasks, "writing the overlay"), _read_geo_tags(result.file)
+    if profile := find_profile(result.file, result.sources.reader):
+        tags.append((_ICC_TAG, tifffile.DATATYPE.UNDEFINED, len(profile), profile))
     _write_tiff(to, strips, (*result.shape, 3), np.dtype(np.uint8), extratags=tags, photometric="rgb")
 
 
@@ -176,7 +179,7 @@ def _write_tiff(
         tile=(_BLOCK, _BLOCK),
         compression="zlib",
         bigtiff=math.prod(shape) * dtype.itemsize > _MAX_CLASSIC_BYTES,
-        software=SOFTWARE,
+        software=BLANK_SEAL,
         metadata=None,
         **tags,
     )

@@ -14,6 +14,7 @@ from PIL.PngImagePlugin import PngInfo
 from lib.files.atomic import name_failed_write
 from lib.files.ground_truth.label_maps import VOC_VOID
 from lib.files.marks import KEYFRAME, PROPAGATED, has_mark, is_propagated, mark_keyframe, mark_mask
+from lib.files.own_files import is_unedited_table
 from lib.files.pairing.listing import list_visible
 from lib.files.pairing.sequences import name_frames
 from lib.files.protection import Output, Stage, check_outputs, is_any_file, replace_together
@@ -78,7 +79,7 @@ class MaskFolder:
             *(Output(file, "out_dir", is_propagated) for file in self.masks),
             *self._keyframes.values(),
             Output(self.overlay, "out_dir"),
-            Output(self.table, "out_dir"),
+            Output(self.table, "out_dir", partial(is_unedited_table, first_column="frame")),
             Output(folder / RECORD, "out_dir", is_any_file),  # `check_video` reads it.
         ]
         check_video(folder, video)

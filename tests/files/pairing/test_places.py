@@ -91,8 +91,8 @@ def test_what_people_drew_is_not_overwritten(write, tmp_path):
         ("a.jpg --out=a.png --within=a.png", "are the same file, a.png"),
         ("a.jpg --out=a.png --focus=a.png", "are the same file, a.png"),
         ("a.jpg --within=masks.zip --save_annotations=masks.zip", "are the same file, masks.zip"),
-        ("a.jpg b.jpg --save_annotations=a.json", "a.json contains annotations"),
-        ("a.jpg --save_annotations=a.json", "a.json contains annotations"),
+        ("a.jpg b.jpg --save_annotations=a.json", "a.json would be overwritten"),
+        ("a.jpg --save_annotations=a.json", "a.json would be overwritten"),
         ("--video=masks --within=masks --out=o.mp4 --save_lifetimes=masks/a.png --temporal", "masks/a.png"),
     ):
         with pytest.raises(InputError, match=message):
