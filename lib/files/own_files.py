@@ -20,6 +20,8 @@ _UNSEALED_STARTS = {
     rb"|centroid_[xy]|box_\w+|mean_\d+|touches_border))+\r\n",
     ".geojson": rb'{"type": "FeatureCollection", "features": \['
     rb'(]|{"type": "Feature", "properties": {"label": \d+, "size")',
+    # The figure of lifetimes, which Matplotlib draws 550 pixels high with 110 dpi.
+    ".png": rb"(?s)\x89PNG.{8}IHDR.{4}\0\0\x02\x26.{13}tEXtSoftware\0Matplotlib .{40,70}pHYs\0\0\x10\xeb",
     ".svg": rb'<svg xmlns="[^>]+ stroke="yellow" stroke-width="0.5">\r?\n<path data-label=',
 }
 _START_BYTES = 2**16
@@ -68,10 +70,13 @@ def mark_layer(database: sqlite3.Connection, layer: str) -> str:
 
 def _is_unsealed_output(file: Path) -> bool:
     """Recognize an image or a label map by its mark, and a file up to version 1.23 by its layout."""
-    match file.suffix.lower():
-        case suffix if suffix in _UNSEALED_STARTS:
-            with file.open("rb") as opened:
-                return bool(re.match(_UNSEALED_STARTS[suffix], opened.read(_START_BYTES)))
+    suffix = file.suffix.lower()
+    with file.open("rb") as opened:
+        if suffix in _UNSEALED_STARTS and re.match(_UNSEALED_STARTS[suffix], opened.read(_START_BYTES)):
+            return True
+    match suffix:
+        case ".csv" | ".geojson" | ".svg":
+            return False
         case ".json":  # COCO or labelme
             text = file.read_text(encoding="utf-8")
             content = json.loads(text)

@@ -36,7 +36,7 @@ def small_tiles(monkeypatch):
 
 
 def run(*argv):
-    segment.main([*argv, "--base_model_weights=none", "--device=cpu"])
+    segment.main(["--base_model_weights=none", "--device=cpu", *argv])
 
 
 def edit(file):
@@ -88,6 +88,8 @@ def remove_seal(file):
 )
 def test_only_unedited_results_are_replaced(option, monkeypatch):
     file, argv = Path(option.partition("=")[2]), ["a.png", f"--save_{option}"]
+    if file.suffix == ".npz":
+        argv.append("--base_model_weights=fast")
     if file.suffix == ".gpkg":
         pytest.importorskip("pyogrio")
     run(*argv, "--nspix=6")
@@ -120,6 +122,15 @@ def test_the_labels_of_tiles_and_of_videos_are_protected(name, options):
     edit(Path(name))
     with pytest.raises(InputError, match=f"{name} would be overwritten"):
         run(*argv)
+
+
+def test_the_default_overlay_and_the_figure_of_a_video_are_replaced_by_a_second_run():
+    write_video(pytest.importorskip("av"), Path("a.mp4"), [IMAGE, IMAGE], shape=IMAGE.shape[:2])
+    for _ in range(2):
+        run("a.mp4", "--nspix=6", "--temporal", "--save_lifetimes=tracks.png")
+    Path("results.mp4").write_bytes(Path("a.mp4").read_bytes())
+    with pytest.raises(InputError, match=r"results\.mp4 would be overwritten"):
+        run("a.mp4", "--nspix=6")
 
 
 def test_an_overlay_replaces_a_foreign_file_only_at_the_named_path():

@@ -1,5 +1,6 @@
 """Depth videos are paired with the frames that were recorded at the same time."""
 
+import shlex
 from fractions import Fraction
 from pathlib import Path
 from types import SimpleNamespace
@@ -90,3 +91,10 @@ def test_an_ivf_file_from_a_pipe_is_not_truncated():
             container.mux(stream.encode(av.VideoFrame.from_ndarray(np.zeros((16, 32, 3), np.uint8))))
         container.mux(stream.encode())
     assert len(open_video(Path("clip.ivf"))) == 4
+
+
+def test_the_command_that_extracts_a_stream_quotes_the_name():
+    recording = write("$(x) y.mkv", ("gray16le", range(3)), ("bgr0", range(3)))
+    with pytest.raises(InputError) as raised:
+        open_video(recording, keeps_bits=True)
+    assert str(recording.absolute()) in shlex.split(str(raised.value).partition("from 0: ")[2])

@@ -21,6 +21,7 @@ from skimage.measure import label
 import segment
 from helpers import write_frames
 from lib.files.images import ImageReader, read_image
+from lib.files.marks import SOFTWARE
 from lib.files.tiff import has_windows
 from lib.inference import jobs
 from lib.inference.tiles import grid, writing
@@ -321,7 +322,8 @@ def test_what_cannot_fit_is_rejected_before_it_is_read(monkeypatch, options, mes
 def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
     tifffile.imwrite("a.tif", IMAGE, tile=(64, 64), compression="zlib")
     for name in ("o.tif", "l.tif"):
-        Path(name).write_text("earlier")
+        tifffile.imwrite(name, np.zeros((2, 2), np.uint8), software=SOFTWARE)
+    earlier = Path("l.tif").read_bytes()
     if failure == "damaged tile":
         with open("a.tif", "r+b") as file:
             file.seek(-20_000, os.SEEK_END)
@@ -337,7 +339,7 @@ def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
     with stop_flag.set_by_signals(), expected:
         run("--out=o.tif", "--save_labels=l.tif")
     assert sorted(os.listdir()) == ["a.tif", "l.tif", "o.tif"]
-    assert Path("o.tif").read_text() == Path("l.tif").read_text() == "earlier"
+    assert Path("o.tif").read_bytes() == Path("l.tif").read_bytes() == earlier
 
 
 @pytest.mark.integration
