@@ -82,6 +82,8 @@ def _migrate_run(checkpoint: dict[str, Any]) -> None:
     """Update the training state of a run up to version 1.14.0."""
     if checkpoint.get("best_scores"):  # Version 1.4.0 stored only the scores of the best validation.
         checkpoint["scores"] = [checkpoint["best_scores"]]
+    if "optimizers" in checkpoint:  # Before version 1.11.0, a run could train on its validation images.
+        checkpoint.setdefault("is_separated", False)
     options = checkpoint.get("options", {})
     if "davis2017_root" in options:  # the name up to version 1.13.0
         options["davis_root"] = options.pop("davis2017_root")
