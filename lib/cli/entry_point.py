@@ -36,7 +36,6 @@ from lib.runtime.memory import keep_freed_memory
 from lib.runtime.notices import RESULT, current_file, is_new, quiet, silence_readers
 from lib.runtime.ranks import is_first_rank, joined_ranks
 from lib.runtime.signals import Stop, stop_flag
-from ssn_superpixels import __version__
 
 REPO_ROOT = Path(__file__).resolve().parents[2]
 
@@ -134,8 +133,7 @@ class Parser(argparse.ArgumentParser):
                 "--help_all", action=_ShowAllOptions, nargs=0, help=help, default=argparse.SUPPRESS
             )
         help = "print the versions and exit"
-        versions = f"{PACKAGE} {__version__}, torch {torch.__version__}"
-        self.add_argument("--version", action="version", version=versions, help=help)
+        self.add_argument("--version", action=_ShowVersions, nargs=0, help=help, default=argparse.SUPPRESS)
         help = "log only results, warnings and errors, and hide progress bars"
         self.add_argument("--quiet", help=help, default=argparse.SUPPRESS, **BOOL)
 
@@ -189,6 +187,14 @@ class Parser(argparse.ArgumentParser):
 class _ShowAllOptions(argparse.Action):
     def __call__(self, parser, namespace, values, option_string=None) -> None:
         print(parser.format_help(shows_all=True), end="")
+        parser.exit()
+
+
+class _ShowVersions(argparse.Action):
+    def __call__(self, parser, namespace, values, option_string=None) -> None:
+        from ssn_superpixels import __version__  # The scripts also run in a copy without that file.
+
+        print(f"ssn_superpixels {__version__}, torch {torch.__version__}")
         parser.exit()
 
 

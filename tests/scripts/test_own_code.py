@@ -20,14 +20,15 @@ from ssn_superpixels import load_model, shipped_weights
 SHORT = ["--train_iter=3", "--batchsize=1", "--crop_size=48", "--nspix=12", "--deepfdim=3", "--device=cpu"]
 FAILING_RUN = """
 import multiprocessing, sys
-import lib, train_base_model
+import train_base_model
 from lib import cli
+from lib.training.tasks import SlicTask
 
 def losses(task, batch, step):
     print("workers", *(each.pid for each in multiprocessing.active_children()), flush=True)
     breakpoint()
 
-lib.SlicTask.losses = losses
+SlicTask.losses = losses
 cli.run(train_base_model.main)
 """
 
