@@ -50,6 +50,7 @@ FOREIGN_OPTIONS = {
         "--n_frames",
         *("--n_clips", "--first_seed", "--plot"),
         "--instances",
+        "--entropy_weight",  # The example of a loss term adds it.
         *("--camvid_root", "--camvid", "--davis", "--bms26", "--sbi2015", "--xiph", "--svxbench", "--scores"),
     ),
 }

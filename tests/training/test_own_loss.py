@@ -1,0 +1,41 @@
+"""The example of the manual adds a loss term."""
+
+import re
+import shlex
+import shutil
+
+import pytest
+
+from lib.checkpoints.weights import read_checkpoint
+from lib.training.run_folder import read_log
+from programs import REPO_ROOT, run_python
+
+PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")
+SHORT = "--train_iter 1 --batchsize 1 --crop_size 48 --nspix 4 --val_nspix 6 --nworkers 0 --device cpu"
+
+
+def apply_diff(diff, root):
+    """Insert the added lines of each hunk next to its only other line."""
+    for name, hunk in re.findall(r"^--- ([\w/.]+).*\n((?:[+ ].*\n)+)", diff, re.MULTILINE):
+        (context,) = re.findall(r"^ (.*)", hunk, re.MULTILINE)
+        code = (root / name).read_text("utf-8")
+        assert code.count(context) == 1, context
+        edited = "\n".join(line[1:] for line in hunk.splitlines())
+        (root / name).write_text(code.replace(context, edited), "utf-8")
+
+
+@pytest.mark.integration
+def test_the_added_term_is_an_option_and_a_part_of_the_loss(bsds_root, tmp_path):
+    section = PAGE.split("### Adding a loss term\n")[1].split("\n##")[0]
+    diff, command = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")
+    (tmp_path / "trained_models").symlink_to(REPO_ROOT / "trained_models")
+    for name in ("model.py", "ssn_superpixels.py", "train_base_model.py"):
+        shutil.copy(REPO_ROOT / name, tmp_path)
+    apply_diff(diff, tmp_path)
+
+    run_python([*shlex.split(command)[1:], *SHORT.split()], tmp_path)
+    first, *_ = read_log(tmp_path / "log_entropy/log.jsonl")
+    assert 0 < first["entropy"] < 0.022  # The entropy of nine candidates is at most 2.2.
+    assert first["loss"] == pytest.approx(first["reconstruction"] + first["position"] + first["entropy"])
+    assert read_checkpoint(tmp_path / "log_entropy/last_model.pth")["recipe"]["entropy_weight"] == 0.01
