@@ -105,8 +105,8 @@ def test_the_wheel_adapts_evaluates_and_classifies(site, tmp_path):
     run("demo.make_cells cells")
     for file in tmp_path.glob("cells/*/0[1-9].*"):
         file.unlink()
-    options = "--data_root cells/annotated --recipe adapt --train_iter 1 --batchsize 1"
-    *log, advice = run(f"train_base_model {options}")
+    options = "--data_root cells/annotated --train_iter 1 --batchsize 1"
+    *log, advice, _ = run(f"train_base_model {options}")
     assert re.search(r"model to .*python.* -m ssn_superpixels\.classify_superpixels", "\n".join(log))
     run_python(shlex.split(advice.rpartition(": ")[2])[1:], tmp_path, site)
     assert (tmp_path / "log/overlays/00.png").is_file()

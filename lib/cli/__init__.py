@@ -22,6 +22,7 @@ from lib.cli.options import (
     load_base,
     load_composite,
     option,
+    stored_frame_gap,
     uses_davis,
     warn_of_omitted_gap,
 )

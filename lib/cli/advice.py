@@ -1,4 +1,4 @@
-"""The commands that a training run suggests: a recipe before it starts, and the model to use at its end."""
+"""The commands that a finished training run suggests: one to segment images, and one to evaluate it."""
 
 import argparse
 import glob
@@ -6,16 +6,12 @@ import logging
 import math
 import os
 import shlex
-import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from lib.cli.entry_point import REPO_ROOT, runs_as_package
-from lib.cli.resolved_options import TrainingOptions
 from lib.datasets.base import FileDataset
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.notices import RESULT
@@ -25,39 +21,19 @@ from lib.training.state import Training
 
 logger = logging.getLogger(__name__)
 
-
-def warn_without_recipe(
-    args: TrainingOptions, argv: Sequence[str] | None, script: str, device: torch.device
-) -> None:
-    """Repeat the command with a recipe, if a new run has the default length or trains on a user's images."""
-    if args.recipe or args.checkpoint:
-        return
-    if args.data_root:
-        recipe, purpose = "adapt", "adapt the pretrained model to your images in a few minutes"
-    elif "train_iter" in args.given:
-        return
-    else:
-        recipe = "cpu" if device.type == "cpu" else "gpu"
-        purpose = "train a model like the pretrained one in a small fraction of the time"
-    # This run is about to occupy its folder, so the command names another one.
-    parser = argparse.ArgumentParser(add_help=False)
-    parser.add_argument("--out_dir")
-    _, options = parser.parse_known_args(sys.argv[1:] if argv is None else argv)
-    command = _format_command(script, [*options, "--recipe", recipe, "--out_dir", f"{args.out_dir}_{recipe}"])
-    duration = "" if "train_iter" in args.given else ", which is days or weeks on a CPU"
-    text = "without a recipe, this run takes %s steps%s; to %s, give --recipe %s: %s"
-    logger.warning(text, f"{args.train_iter:,}", duration, purpose, recipe, command)
+_READING_OPTIONS = ("value_range", "bands")
+_CHANNEL_OPTIONS = ("flow", "optflow_method", "extra", "extra_bands", "extra_missing")
 
 
 def log_advice(args: argparse.Namespace, training: Training) -> None:
-    """Log which model to use, and how, if the run has ended."""
+    """Log which model to use, and how to evaluate the checkpoint, if the run has ended."""
     if training.has_ended():
         logger.log(RESULT, "%s", advise(args, training))
+        logger.log(RESULT, "evaluate: %s", evaluation_command(args, training))
 
 
 def advise(args: argparse.Namespace, training: Training) -> str:
     """Return the advice after a finished run. If it has a command, the command comes last."""
-    # This import loads SciPy, unlike --help.
     if training.is_outdated():
         return (
             "nothing was trained, because this run had already ended; to train on the new images, choose "
@@ -88,11 +64,9 @@ def inference_command(
     words: list[Any] = _name_inputs(args, training.data)
     if with_extra and not args.data_root:
         words.append("--flow")
-    channel_options = ["flow", "optflow_method", "extra", "extra_bands", "extra_missing"]
-    for name in ["value_range", "bands", *(channel_options if with_extra and args.data_root else [])]:
-        values = getattr(args, name, None)
-        if values is not None:
-            words += [f"--{name}", *(values if isinstance(values, list | tuple) else [values])]
+    words += _repeat_options(args, *_READING_OPTIONS)
+    if with_extra and args.data_root:
+        words += _repeat_options(args, *_CHANNEL_OPTIONS)
     if with_extra and getattr(args, "frame_gap", 1) > 1:
         words += ["--frame_gap", args.frame_gap]
     is_composite = with_extra and weights != args.base_model_weights
@@ -104,6 +78,40 @@ def inference_command(
         words += ["--nspix", settings.val_n_spixels]
     words += ["--out", args.out_dir / "overlays", "--save_labels", args.out_dir / "superpixels"]
     return _format_command("segment.py", words)
+
+
+def evaluation_command(args: argparse.Namespace, training: Training) -> str:
+    """Return a command that evaluates the best checkpoint on images that it was not trained on."""
+    is_composite = training.model.inputs.n_channels > 0
+    words: list[Any]
+    if args.data_root:
+        root = getattr(args, "val_data_root", None) or args.data_root
+        words = ["--data_root", root if training.data.validation_sets else "OTHER_IMAGES"]
+        words += _repeat_options(args, "labels", "ignore_label", "background")
+        words += _repeat_options(args, *_READING_OPTIONS, *_CHANNEL_OPTIONS)
+        words += ["--nspix", training.settings.val_n_spixels]
+    elif is_composite:
+        words = _repeat_options(args, "davis_root", "davis_optflow_folder", *_CHANNEL_OPTIONS)
+        if args.davis_val_split != "val":  # A copy of DAVIS with lists of its own may lack the test videos.
+            words += ["--davis_split", args.davis_val_split]
+    else:
+        words = ["--bsds_root", args.bsds_root or "BSR"]
+    if training.settings.ignore_background:
+        words.append("--eval_iou_ignore_background")
+    weights = args.out_dir / "best_model.pth"
+    if is_composite:
+        return _format_command("eval_optflow_composite_model.py", [*words, "--comp_model_weights", weights])
+    return _format_command("eval_base_model.py", [*words, "--base_model_weights", weights])
+
+
+def _repeat_options(args: argparse.Namespace, *names: str) -> list[Any]:
+    """Return the words that give these options as the run has them."""
+    words = []
+    for name in names:
+        values = getattr(args, name, None)
+        if values is not None:
+            words += [f"--{name}", *(values if isinstance(values, list | tuple) else [values])]
+    return words
 
 
 def _format_command(script: str, options: Sequence[Any]) -> str:
@@ -119,17 +127,18 @@ def _name_inputs(args: argparse.Namespace, data: TrainingData) -> list[Path | st
     For a benchmark, the result is the folder of the first validation image or video. Of the user's own
     videos, only the first one is named too, because each has many frames.
     """
-    if not isinstance(data.scored_set, FileDataset):
+    scored_set = data.scored_set or data.train_set
+    if not isinstance(scored_set, FileDataset):
         return [REPO_ROOT / "demo/clip"]
     if not args.data_root:
-        return [data.scored_set.image_files[0].parent]
+        return [scored_set.image_files[0].parent]
     if Path(args.data_root).is_file():  # The files of an archive have no path that outlasts this run.
         return ["UNPACKED_IMAGES"]
-    if data.scored_set.has_video_folders:
-        frame, labels = data.scored_set.image_files[0], data.scored_set.label_files[0]
+    if scored_set.has_video_folders:
+        frame, labels = scored_set.image_files[0], scored_set.label_files[0]
         is_mixed = any(file.is_relative_to(frame.parent) for file in labels)
         return [*_find_patterns([frame])] if is_mixed else [frame.parent]
-    datasets = [data.train_set] if getattr(args, "val_data_root", None) else [data.train_set, data.scored_set]
+    datasets = [data.train_set] if getattr(args, "val_data_root", None) else [data.train_set, scored_set]
     images = [file for each in datasets for file in each.image_files]
     parents = {file.parent for file in images}
     folder = Path(os.path.commonpath(list(parents)))

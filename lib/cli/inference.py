@@ -11,6 +11,7 @@ import argparse
 import glob
 import logging
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import fields
 from functools import partial
@@ -30,11 +31,12 @@ from lib.cli.options import (
     add_shared,
     channel_options,
     check_channels,
+    find_unused_models,
     image_reader,
     load_composite,
     open_segmenter,
     option,
-    warn_of_omitted_gap,
+    stored_frame_gap,
 )
 from lib.cli.types import AUTO_BOOL, BOOL, FLAG, PIXEL_SPACING, non_negative_float, positive_int
 from lib.files.reading import VIDEO_SUFFIXES
@@ -297,7 +299,7 @@ class InferenceParser(Parser):
         self.channels = self.add_argument_group("optical flow and other extra channels")
         add_shared(self.channels, "extra", "extra_bands", "extra_missing", "extra_weight")
         add_options(self.channels, _Flow)
-        add_gap_or_auto(self.channels, default="1")
+        add_gap_or_auto(self.channels, default="from the checkpoint, else auto with --supervoxels, else 1")
         add_shared(self.channels, "optflow_method")
         inputs = self.add_argument_group("images and videos")
         sources = inputs.add_mutually_exclusive_group()
@@ -377,9 +379,7 @@ def segment_inputs(
         takes_flow = with_flow or asks_for_flow(args)
     if not takes_flow and (args.flow is not None or args.optflow_data or args.save_flow):
         raise InputError("--flow, --optflow_data and --save_flow cannot be combined with extra channels")
-    if args.frame_gap is None:
-        warn_of_omitted_gap(weights, loaded)
-    elif args.frame_gap != 1 and not takes_flow:
+    if args.frame_gap not in (None, 1) and not takes_flow:
         raise InputError("--frame_gap needs optical flow; give --flow, without --extra or --extra_bands")
     if args.extra_weight is not None and channels is None and not takes_flow:
         raise InputError("--extra_weight needs optical flow, --extra or --extra_bands")
@@ -388,11 +388,13 @@ def segment_inputs(
     inputs = "RGB and optical flow" if takes_flow else "RGB and extra channels" if channels else "RGB"
     pretrained = {path: name for name, path in SHIPPED_WEIGHTS.items()}
     logger.info("model: %s, on %s", pretrained.get(Path(weights), weights), inputs)
+    if Path(weights) in pretrained:
+        _warn_of_unused_model(args, loaded, weights)
     if args.compile:
         segmenter.model.compile_network()
     if args.profile:
         segmenter.stopwatch = Stopwatch(segmenter.device)
-    flow = _flow_settings(args, loaded) if takes_flow else None
+    flow = _flow_settings(args, loaded, weights) if takes_flow else None
     try:
         if args.video is None:
             return _segment_images(args, loaded, segmenter, flow)
@@ -400,6 +402,19 @@ def segment_inputs(
     finally:
         if args.profile and segmenter.stopwatch.seconds:
             logger.log(RESULT, "%s", segmenter.stopwatch)
+
+
+def _warn_of_unused_model(args: argparse.Namespace, loaded: LoadedModel, weights: Path | str) -> None:
+    """Warn if a training run left a model for the same inputs, which the user may expect to be used."""
+    for path, trained in find_unused_models([weights]):
+        inputs = trained.model.inputs
+        if inputs.n_channels and not inputs.is_flow:
+            fits = channel_options(args) is not None
+        else:
+            fits = inputs.is_flow == loaded.model.inputs.is_flow
+        option = "comp_model_weights" if inputs.n_channels else "base_model_weights"
+        if fits and option in args:
+            logger.warning("%s, from a training run, is not used; add --%s %s", path, option, path)
 
 
 def _segment_images(
@@ -455,7 +470,7 @@ def _identify_input(parser: Parser, args: argparse.Namespace, *, has_image: bool
             parser.error(f"no image is given; give it before --{name}, or after --image")
     *others, last = args.image
     if others and Path(others[0]).exists() and not (Path(last).exists() or glob.has_magic(last)):
-        parser.error(f"no image file {last}; to write it, give --out {last}")
+        parser.error(f"no image file {last}; to write it, give {shlex.join(['--out', last])}")
     is_pattern = glob.has_magic(last) and not Path(last).exists()
     if (others or is_pattern) and (args.temporal or args.supervoxels or args.every > 1):
         paths = [match for each in args.image for match in sorted(glob.glob(each)) or [each]]
@@ -527,7 +542,7 @@ def _read_options(args: argparse.Namespace, options: type[Options]) -> Options:
     return options(**{field.name: getattr(args, field.name) for field in fields(options)})
 
 
-def _flow_settings(args: argparse.Namespace, loaded: LoadedModel) -> FlowSettings:
+def _flow_settings(args: argparse.Namespace, loaded: LoadedModel, weights: Path | str) -> FlowSettings:
     from lib.optflow.settings import choose_flow_settings
 
     if args.flow is not None and args.optflow_data is not None:
@@ -537,7 +552,8 @@ def _flow_settings(args: argparse.Namespace, loaded: LoadedModel) -> FlowSetting
             "the model needs optical flow: give --flow or --optflow_data with a flow file or folder, or "
             "--flow alone to estimate it from the adjacent images in the folder"
         )
-    gap = args.frame_gap or 1
+    gap = args.frame_gap or stored_frame_gap(weights, loaded, has_stored_flow=bool(args.flow_paths))
+    gap = gap or ("auto" if args.supervoxels else 1)
     settings = choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method, gap)
     suggests_gap = gap == 1 and not args.flow_paths and not loaded.scales.frame_gap
     return settings._replace(frame_idx=args.optflow_data_fr_idx, suggests_gap=suggests_gap)

@@ -1,140 +1,105 @@
-"""Decide which label of a dataset is the background. Label maps do not state it, and it is not always 0."""
+"""The background of a dataset is the label 0. Check it against the image border, or apply a stated one."""
 
-import logging
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 from PIL import Image, UnidentifiedImageError
 
-from lib.datasets.base import FileDataset, SegmentedImage, check_image
-from lib.datasets.bsds import BSDSDataset
-from lib.datasets.folder import FolderDataset
-from lib.files.ground_truth.label_maps import LabelMapFile, border_of
+from lib.datasets.base import FileDataset, check_image
+from lib.files.ground_truth.label_maps import border_of
 from lib.files.images import lay_over, read_upright
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag
 
-logger = logging.getLogger(__name__)
+_N_VOTES = 15  # At most this many evenly spaced masks are checked in a dataset or a video.
+_MIN_VIDEO_MASKS = 3  # A video with fewer masks is not checked alone, because they may all be close-ups.
 
-_N_VOTES = 15  # At most this many evenly spaced masks decide for a dataset or a video.
-_MIN_VIDEO_MASKS = 3  # A video with fewer masks follows its dataset, because they may all be close-ups.
-
-# A label, or the RGB color in a color mask, whose labels depend on the other colors of each file.
-Background = int | tuple[int, ...]
+# A label, or the red, green and blue of a color mask, whose labels depend on the other colors of each file.
+Background = Sequence[int]
 
 
-@dataclass(frozen=True)
-class ZeroBackground:
-    """A dataset in which the background of each image has exchanged its label with 0."""
+def find_background(labels: np.ndarray, background: Background, mask: Path, image: Path) -> int | None:
+    """Return the label that a stated background has in the labels (H, W) of a mask, or None if it is absent.
 
-    images: Any
-    source: Any  # the dataset from which the images were read
-    backgrounds: Sequence[Background]  # the result of `find_backgrounds` for it
-
-    def __len__(self) -> int:
-        return len(self.images)
-
-    def __getitem__(self, idx: int) -> SegmentedImage:
-        image, background = self.images[idx], self.backgrounds[idx]
-        if background == 0:
-            return image
-        image, exchanged = check_image(image), []
-        for labels in image.annotations:
-            label = background
-            if isinstance(background, tuple):
-                has_color = (_read_colors(self.source, idx, labels) == background).all(axis=2)
-                candidates = labels[has_color & (labels != VOID)]
-                label = int(np.bincount(candidates).argmax() if candidates.size else labels.max() + 1)
-            exchanged.append(np.select([labels == label, labels == 0], [0, label], labels))
-        return image._replace(annotations=exchanged)
-
-
-def find_backgrounds(dataset: Any) -> list[Background]:
-    """Return the background of each image, which is decided once per video or dataset.
-
-    It is the label that dominates the image border in most masks. Without such a label, it is 0.
+    In a color mask, a single value stands for a gray.
     """
-    backgrounds = [_elect(dataset, range(len(dataset)), default=0)] * len(dataset)
+    colors = _read_colors(mask, image, labels.shape)
+    if colors is None:
+        colors = labels[..., None]
+    candidates = labels[(colors == background).all(axis=2) & (labels != VOID)]
+    values, counts = np.unique(candidates, return_counts=True)
+    return int(values[counts.argmax()]) if candidates.size else None
+
+
+def zero_background(labels: np.ndarray, label: int | None) -> np.ndarray:
+    """Exchange the label of the background with 0. Without a background, 0 gets an unused label."""
+    label = int(labels.max()) + 1 if label is None else label
+    return np.select([labels == label, labels == 0], [0, label], labels).astype(labels.dtype)
+
+
+def doubt_background(dataset: Any) -> str | None:
+    """Return a message if the image border contradicts the background 0, and nothing else states it.
+
+    This is the case if another label dominates the border in most masks of the dataset, or of a video. Such a
+    label is either the background or a close-up object, which only the user can tell.
+    """
+    if getattr(dataset, "benchmark", "") or getattr(dataset, "states_background", False):
+        return None
     videos = defaultdict(list)
     if isinstance(dataset, FileDataset) and dataset.has_videos:
         for idx, video in enumerate(dataset.sequence_keys):
             videos[video].append(idx)
-    for frames in videos.values():
-        if _MIN_VIDEO_MASKS <= len(frames) < len(dataset):
-            background = _elect(dataset, frames, default=backgrounds[frames[0]])
-            for idx in frames:
-                backgrounds[idx] = background
-    return backgrounds
+    parts = [frames for frames in videos.values() if _MIN_VIDEO_MASKS <= len(frames) < len(dataset)]
+    for indices in (range(len(dataset)), *parts):
+        if found := _find_other_background(dataset, indices):
+            idx, background = found
+            name = dataset.label_files[idx][0] if isinstance(dataset, FileDataset) else dataset[idx].name
+            kind, value = "color" if background[1:] else "label", " ".join(map(str, background))
+            return (
+                f"the {kind} {value} dominates the image border in masks such as {name}; give `background` "
+                f"{value} if it is the background, or `background` 0 if it is an object"
+            )
+    return None
 
 
-def describe_backgrounds(dataset: Any, backgrounds: Sequence[Background]) -> str:
-    """Return the guess of `find_backgrounds` for the log. At least one background must differ from 0."""
-    first, *others = (idx for idx, background in enumerate(backgrounds) if background)
-    name = dataset.image_names[first] if isinstance(dataset, FileDataset) else dataset[first].name
-    kind = "color" if isinstance(backgrounds[first], tuple) else "label"
-    return (
-        f"judging by the image border, the background of {1 + len(others)} of {len(dataset)} masks is not 0 "
-        f"(in {name}, it has the {kind} {backgrounds[first]})"
-    )
-
-
-def warn_of_scored_background(dataset: Any, title: str) -> None:
-    """Warn if the object IoU, which omits only the label 0, would score the background of a dataset."""
-    if isinstance(dataset, BSDSDataset):  # It has no background, as the help of the option says.
-        return
-    backgrounds = find_backgrounds(dataset)
-    if any(backgrounds):
-        text = (
-            "%s: %s; `ignore_background` omits only the label 0, so it scores this background as an object; "
-            "save the masks with a background of 0, or black"
-        )
-        logger.warning(text, title, describe_backgrounds(dataset, backgrounds))
-
-
-def _elect(dataset: Any, indices: Sequence[int], *, default: Background) -> Background:
-    """Return the background for which most of the sampled masks vote, or else the default."""
+def _find_other_background(dataset: Any, indices: Sequence[int]) -> tuple[int, Background] | None:
+    """Return a mask and its border value, if most of the sampled masks have that value and it is not 0."""
     n_votes = min(len(indices), _N_VOTES)
     votes: Counter[Background] = Counter()
     for position in np.linspace(0, len(indices) - 1, n_votes).round().astype(int):
         stop_flag.raise_if_set()
         with suppress(InputError):  # A damaged file is reported when its image is used.
-            vote = _vote(dataset, indices[position])
+            vote = _read_border(dataset, indices[position])
             votes[vote] += 1
             if 2 * votes[vote] > n_votes:
-                return vote
-    return default
+                return None if vote == (0,) else (indices[position], vote)
+    return None
 
 
-def _vote(dataset: Any, idx: int) -> Background:
-    """Return the background that the border of one mask suggests."""
-    if isinstance(dataset, FolderDataset):
-        first_file, *_ = dataset.labels[dataset.image_files[idx]]
-        if not isinstance(first_file, LabelMapFile):  # An annotation file states what its objects are.
-            return 0
+def _read_border(dataset: Any, idx: int) -> Background:
+    """Return the label or the color that dominates the border of one mask."""
     if not isinstance(dataset, FileDataset):
-        return find_border_label(check_image(dataset[idx]).annotations[0])
-    files = dataset.label_files[idx]
-    labels = dataset.read(dataset.image_files[idx], files).annotations[0]  # Indexing would estimate the flow.
+        return (find_border_label(check_image(dataset[idx]).annotations[0]),)
+    image, masks = dataset.image_files[idx], dataset.label_files[idx]
+    labels = dataset.read(image, masks).annotations[0]  # Indexing would estimate the flow.
     label = find_border_label(labels)
-    with suppress(UnidentifiedImageError), Image.open(files[0]) as mask:
-        if label and mask.mode in ("RGB", "RGBA"):
-            colors = _read_colors(dataset, idx, labels)[labels == label]
-            return tuple(np.median(colors, axis=0).astype(int).tolist())
-    return label
+    if label and (colors := _read_colors(masks[0], image, labels.shape)) is not None:
+        return tuple(np.median(colors[labels == label], axis=0).astype(int).tolist())
+    return (label,)
 
 
-def _read_colors(dataset: FileDataset, idx: int, labels: np.ndarray) -> np.ndarray:
-    """Return the colors (H, W, 3) of the first mask of an image, at the size of its labels."""
-    file = dataset.label_files[idx][0]
-    with suppress(UnidentifiedImageError), file.open("rb") as stream, Image.open(stream) as mask:
-        colors = lay_over(dataset.image_files[idx], read_upright(file, mask, "RGB"), file)
-        return np.asarray(Image.fromarray(colors).resize(labels.shape[::-1], Image.Resampling.NEAREST))
-    return np.dstack(3 * [labels])  # The labels of a file without colors count as gray values.
+def _read_colors(mask: Path, image: Path, shape: Sequence[int]) -> np.ndarray | None:
+    """Return the colors (H, W, 3) of the mask of an image at the size of its labels, if it has colors."""
+    with suppress(UnidentifiedImageError), mask.open("rb") as stream, Image.open(stream) as opened:
+        if opened.mode in ("RGB", "RGBA"):
+            colors = Image.fromarray(lay_over(image, read_upright(mask, opened, "RGB"), mask))
+            return np.asarray(colors.resize((shape[1], shape[0]), Image.Resampling.NEAREST))
+    return None
 
 
 def find_border_label(labels: np.ndarray) -> int:

@@ -21,6 +21,7 @@ MAY_CHANGE = frozenset(
         *(*LOGGED_CHANGES, *MOVED_DAVIS),
         *(field.name for field in fields(RunSettings) if field.name not in _CHANGES_THE_SCORE),
         *("davis_split", "device", "eval_on_davis", "resume"),
+        "background",  # A run may ask for it after images were added.
         "hold_out",  # It has no effect, because a run keeps its validation images.
     }
 )

@@ -1,23 +1,23 @@
-"""The background may have any label: training finds it, and the object IoU warns of it."""
+"""The background may have any label: flow training and the object IoU need it to be stated."""
 
+import csv
 import json
 from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from PIL import ExifTags, Image
 
 import eval_base_model
 import train_base_model
-from lib.checkpoints.weights import load_model
-from lib.datasets.backgrounds import ZeroBackground, find_backgrounds
+import train_optflow_composite_model
+from helpers import fails_with
+from lib.datasets.backgrounds import doubt_background
 from lib.datasets.folder import FolderDataset
+from lib.files.marks import mark_keyframe
 from lib.runtime.defaults import VOID
-from lib.training.crops import CachedImages
-from lib.training.fusion_crops import FusionCrops
-from lib.training.recipe import Recipe
-from scenes import make_scene, make_scenes
+from lib.runtime.errors import InputError
+from scenes import make_scene
 
 SCENE = make_scene("flow", (48, 64))
 (DISK,) = SCENE.annotations
@@ -38,10 +38,10 @@ def write_videos(**masks_by_video):
     return FolderDataset(Path("data"), flow_paths=[])
 
 
-def build_crops(dataset, still_images=(), **recipe):
-    model, scales, *_ = load_model("fast_flow")
-    recipe = Recipe(batch_size=1, **recipe)
-    return FusionCrops(dataset, recipe, model=model, scales=scales, still_images=still_images)
+def suggested(dataset):
+    """Return the value that the message offers for the option, or "0" without a message."""
+    doubt = doubt_background(dataset) or "give `background` 0 if"
+    return doubt.partition("give `background` ")[2].partition(" if")[0]
 
 
 CASES = {
@@ -59,27 +59,38 @@ CASES = {
 
 
 @pytest.mark.parametrize(("masks", "background"), CASES.values(), ids=CASES)
-def test_most_masks_decide_for_all(masks, background):
-    dataset = [SCENE._replace(annotations=[mask]) for mask in masks]
-    assert find_backgrounds(dataset) == len(masks) * [background]
+def test_most_masks_raise_a_doubt(masks, background):
+    assert suggested([SCENE._replace(annotations=[mask]) for mask in masks]) == str(background)
 
 
-def test_each_video_with_enough_masks_has_its_own_background(caplog):
-    dataset = write_videos(a=[INVERTED, *6 * [DISK]], b=3 * [INVERTED], c=[INVERTED])
-    assert find_backgrounds(dataset) == 7 * [0] + 3 * [1] + [0]
-    build_crops(CachedImages([dataset[idx] for idx in range(len(dataset))], dataset))
-    assert "3 of 11 masks" in caplog.text
-    assert "b/00000" in caplog.text
+def test_each_video_with_enough_masks_is_checked():
+    assert doubt_background(write_videos(a=[INVERTED, *6 * [DISK]], c=[INVERTED])) is None
+    assert str(Path("masks/b/0000")) in doubt_background(write_videos(b=3 * [INVERTED]))
 
 
-@pytest.mark.parametrize("color", [(255, 255, 255), (0, 200, 0)])
-def test_a_color_is_the_background_whichever_objects_a_mask_shows(color):
+@pytest.mark.parametrize(("color", "stated"), [((255, 255, 255), [255]), ((0, 200, 0), [0, 200, 0])])
+def test_a_stated_color_is_the_background_whichever_objects_a_mask_shows(color, stated):
     palette = np.array([color, (255, 0, 0), (0, 0, 255), (0, 0, 0)])
     objects = [DISK, 0 * DISK, DISK * (1 + (COLUMNS > 20)), 3 * DISK, INVERTED, 0 * DISK + 3]
-    write_videos(a=[palette[each] for each in objects])
-    images = build_crops(FolderDataset(Path("data"))).dataset
+    assert suggested(write_videos(a=[palette[each] for each in objects])) == " ".join(map(str, color))
+    dataset = FolderDataset(Path("data"), background=stated)
+    assert doubt_background(dataset) is None
     for idx, expected in enumerate(objects):
-        np.testing.assert_array_equal(images[idx].annotations[0] == 0, expected == 0)
+        np.testing.assert_array_equal(dataset[idx].annotations[0] == 0, expected == 0)
+
+
+@pytest.mark.parametrize(("mask", "stated"), [(255 * INVERTED, 255), (DISK + 1, 1), (INVERTED, 1), (DISK, 0)])
+def test_a_stated_label_becomes_0(mask, stated):
+    write_videos(a=2 * [mask])
+    (labels,) = FolderDataset(Path("data"), background=[stated])[0].annotations
+    np.testing.assert_array_equal(labels > 0, DISK)
+
+
+@pytest.mark.parametrize(("stated", "message"), [([7], "7 occurs in no mask"), ([1, 2], "takes one label")])
+def test_a_wrong_background_is_rejected(stated, message):
+    write_videos(a=2 * [INVERTED])
+    with pytest.raises(InputError, match=message):
+        FolderDataset(Path("data"), background=stated)
 
 
 @pytest.mark.parametrize("has_own_orientation", [True, False])
@@ -91,9 +102,8 @@ def test_the_colors_of_a_mask_are_turned_like_its_labels(has_own_orientation):
         Path(folder).mkdir()
     Image.fromarray(SCENE.image_rgb).save("images/a.png", exif=exif)
     mask.save("masks/a.png", exif=exif if has_own_orientation else b"")
-    dataset = FolderDataset(Path.cwd())
-    assert find_backgrounds(dataset) == [(0, 200, 0)]
-    (labels,) = ZeroBackground(dataset, dataset, [(255, 0, 0)])[0].annotations
+    assert suggested(FolderDataset(Path.cwd())) == "0 200 0"
+    (labels,) = FolderDataset(Path.cwd(), background=[255, 0, 0])[0].annotations
     np.testing.assert_array_equal(labels == 0, np.rot90(is_object, -1))
 
 
@@ -102,28 +112,50 @@ def test_a_polygon_is_an_object_even_if_it_fills_the_border():
     shape = {"label": "cat", "shape_type": "polygon", "points": [[0, 0], [55, 0], [55, 48], [0, 48]]}
     annotation = {"imagePath": "a.png", "imageHeight": 48, "imageWidth": 64, "shapes": [shape]}
     Path("a.json").write_text(json.dumps(annotation))
-    assert find_backgrounds(FolderDataset(Path.cwd())) == [0]
+    assert doubt_background(FolderDataset(Path.cwd())) is None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("still_images", [(), None], ids=["own videos", "synthetic scenes"])
-def test_both_polarities_give_the_same_crops(still_images, caplog):
-    scenes = make_scenes("flow", 3)
-    usual = build_crops(scenes, still_images, keeps_appearance=True)
-    assert "background" not in caplog.text
-    scenes = [each._replace(annotations=[1 - each.annotations[0]]) for each in scenes]
-    inverted = build_crops(scenes, still_images, keeps_appearance=True)
-    assert caplog.text.count("the label 1") == 1
-    for idx in range(16):
-        torch.testing.assert_close(inverted[idx], usual[idx], rtol=0, atol=0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("script", [eval_base_model, train_base_model])
-@pytest.mark.parametrize(("background", "is_ignored"), [(255, True), (255, False), (0, True)])
+@pytest.mark.parametrize(
+    ("script", "option"),
+    [(train_optflow_composite_model, "--flow"), (train_base_model, "--eval_iou_ignore_background")],
+)
 @pytest.mark.usefixtures("no_training")
-def test_the_object_iou_warns_of_a_white_background(script, background, is_ignored, caplog):
-    write_videos(a=2 * [np.where(DISK[..., None], (255, 0, 0), background)])
-    script.main(f"--data_root data --nspix 4 --nworkers 0 --eval_iou_ignore_background {is_ignored}".split())
-    for words in ("(255, 255, 255)", "save the masks"):
-        assert (words in caplog.text) == (is_ignored and background > 0)
+def test_training_asks_for_the_background_and_obeys_it(script, option, capsys):
+    write_videos(a=4 * [INVERTED])
+    argv = ["--data_root=data", option, "--resume=auto"]
+    assert "give --background 1 if" in fails_with(script.main, argv, capsys)
+    assert not Path("log").exists()
+    for stated, objects in ((0, INVERTED), (1, DISK)):
+        script.main([*argv, f"--background={stated}", f"--out_dir={stated}"]).save()
+        data = script.main([f"--resume={stated}/last_model.pth"]).data
+        for dataset in (data.train_set, data.scored_set):
+            np.testing.assert_array_equal(dataset[0].annotations[0], objects)
+
+
+@pytest.mark.slow
+def test_the_object_iou_is_empty_unless_the_background_is_known(caplog):
+    def evaluate(options=""):
+        argv = (
+            "--data_root data --nspix 4 5 --nworkers 0 --eval_iou_ignore_background --out_dir out --overwrite"
+        )
+        eval_base_model.main(f"{argv} {options}".split())
+        return next(csv.DictReader(Path("out/summary.csv").read_text("utf-8-sig").splitlines()))
+
+    write_videos(a=2 * [255 * DISK])
+    expected = evaluate()["mean_iou_foreground"]
+    write_videos(a=2 * [255 * INVERTED])
+    assert evaluate()["mean_iou_foreground"] in ("", "nan")
+    assert "give `background` 255 if" in caplog.text
+    assert evaluate("--background 255")["mean_iou_foreground"] == expected
+
+
+def test_the_missing_objects_of_a_partial_keyframe_are_not_background():
+    write_videos(a=2 * [DISK])
+    mask = Image.fromarray(np.uint8(DISK))
+    marks = mark_keyframe(mask, np.zeros(DISK.shape, bool), is_partial=True)
+    mask.save("data/masks/a/00000.png", pnginfo=marks)
+    assert FolderDataset(Path("data")).image_names == ["images/a/00001"]
+    mask.save("data/masks/a/00001.png", pnginfo=marks)
+    with pytest.raises(InputError, match="partial keyframes such as"):
+        FolderDataset(Path("data"))

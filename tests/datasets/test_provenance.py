@@ -1,4 +1,4 @@
-"""An evaluation warns of images that a checkpoint was trained on."""
+"""An evaluation skips the images that a checkpoint was trained on."""
 
 import re
 import shutil
@@ -10,6 +10,7 @@ from PIL import Image
 
 import eval_base_model
 import train_base_model
+from helpers import fails_with
 from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.datasets import provenance
 from lib.datasets.bsds import BSDSDataset
@@ -90,6 +91,17 @@ def test_own_images_are_recognized_after_renaming(own_images, base_weights, coun
     assert (count_seen(base_weights, dataset), count_seen(base_weights, dataset.subset([2]))) == (3, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--base_model_weights", "--compare=mine"])
+def test_training_images_are_not_evaluated(option, own_images, base_weights, capsys):
+    dataset = FolderDataset(own_images)
+    argv = [f"--data_root={own_images}", f"{option}={base_weights}", "--nspix=8", "--nworkers=0", "--limit=2"]
+    add_entries(base_weights, provenance.describe_training_data(dataset.subset([0, 1, 3]), []))
+    assert {row["images"] for row in eval_base_model.main(argv)["own"]} == {1}
+    add_entries(base_weights, provenance.describe_training_data(dataset, []))
+    assert "all images of own trained one of" in fails_with(eval_base_model.main, argv, capsys)
+
+
 def test_other_frames_of_a_training_video_count(davis_root, base_weights, count_seen):
     dataset = DAVISDataset(davis_root, str(davis_root / "both.txt"))
     add_entries(base_weights, provenance.describe_training_data(dataset.subset([0]), []))
@@ -107,7 +119,7 @@ def test_a_run_inherits_the_training_data_of_its_sources(
     held_out = write_scenes(tmp_path / "held_out", make_scenes("rgb", 1))
     data = f"--data_root {own_images} --val_data_root {held_out} --out_dir {tmp_path / 'log'}"
     sizes = "--train_iter 1 --crop_size 32 --nspix 4 --val_nspix 6 --deepfdim 4 --n_mid_channels 8"
-    train_base_model.main(f"{data} {sizes} --{option} {base_weights} --nworkers 0".split())
+    train_base_model.main(f"{data} {sizes} --{option} {base_weights} --recipe original --nworkers 0".split())
     best, last = (tmp_path / "log" / f"{name}_model.pth" for name in ("best", "last"))
     assert (count_seen(best, inherited), count_seen(last, inherited)) == (2, 2)
     assert (count_seen(best, own), count_seen(last, own)) == (n_seen, 4)

@@ -2,6 +2,7 @@
 
 import shutil
 from argparse import Namespace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ from helpers import fails_with, make_quadrants
 from lib.cli.datasets import open_training_sets, open_without_test_split
 from lib.datasets.base import fingerprint
 from lib.datasets.bsds import BSDSDataset
+from lib.runtime.errors import InputError
 
 SIZES = {"train": 4, "val": 2, "test": 3}
 QUICK = ["--nspix=12", "--metrics=asa", "--nworkers=0", "--device=cpu"]
@@ -107,10 +109,11 @@ def test_only_some_splits(sizes, trained, evaluated):
     assert markers(eval_base_model.open_set(args, "data_root").dataset) == evaluated
 
 
-def test_training_on_a_lone_test_folder_warns(caplog):
+@pytest.mark.parametrize("open_data", [partial(open_training_sets, resume=None), open_without_test_split])
+def test_the_test_folder_is_never_trained_on(open_data):
     write_dataset({"test": 3})
-    open_training_sets(options(), None)
-    assert "has only test images with ground truth, so training uses them" in caplog.text
+    with pytest.raises(InputError, match="only in its test folder, which is reserved for evaluation"):
+        open_data(options())
 
 
 def test_given_validation_set_replaces_the_val_folder(caplog):
@@ -169,7 +172,9 @@ def test_no_image_is_trained_and_validated_on(data_root, val_data_root, expected
     write_dataset({"most": 4, "more": 2})
     shutil.copytree("data/more", "copy")
     data = f"--data_root {data_root} --val_data_root {val_data_root} --init_weights {base_weights}"
-    sizes = "--train_iter 1 --crop_size 32 --nspix 4 --val_nspix 6 --deepfdim 4 --nworkers 0"
+    sizes = (
+        "--recipe finetune --train_iter 1 --crop_size 32 --nspix 4 --val_nspix 6 --deepfdim 4 --nworkers 0"
+    )
     data = train_base_model.main(f"{data} {sizes}".split()).data
     assert (markers(data.train_set), markers(data.scored_set)) == expected
     assert data.is_disjoint

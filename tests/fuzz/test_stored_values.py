@@ -39,7 +39,9 @@ def finished(written_bsds, tmp_path_factory):
     options = (
         "--train_iter=2 --batchsize=2 --crop_size=48 --nspix=6 --val_nspix=12 --nworkers=0 --n_mid_channels=4"
     )
-    train_base_model.main([*options.split(), f"--bsds_root={written_bsds}", f"--out_dir={folder}"])
+    train_base_model.main(
+        [*options.split(), "--recipe=original", f"--bsds_root={written_bsds}", f"--out_dir={folder}"]
+    )
     return folder
 
 

@@ -85,7 +85,7 @@ def test_training_names_the_preview(photos, caplog, base_weights):
     caplog.set_level("INFO")
     sizes = "--crop_size=30 --deepfdim=4 --nspix=6 --val_nspix=6 --train_iter=1"
     argv = ["--data_root=photos", f"--init_weights={base_weights}", *sizes.split()]
-    argv += ["--nworkers=0", "--device=cpu", "--out_dir=out"]
+    argv += ["--nworkers=0", "--device=cpu", "--out_dir=out", "--recipe=original"]
     train_base_model.main(argv)
     assert f"ground-truth preview: {Path('out', LABEL_SHEET)}" in caplog.messages
     with Image.open("out/pictures/labels.jpg") as shown:

@@ -17,7 +17,14 @@ from lib import cli
 
 TRAINING = [
     *("--bsds_root=BSR", "--out_dir=run", "--train_iter=100000", "--log_interval=1", "--device=cpu"),
-    *("--n_mid_channels=8", "--deepfdim=3", "--crop_size=48", "--nspix=12", "--val_nspix=12"),
+    *(
+        "--recipe=original",
+        "--n_mid_channels=8",
+        "--deepfdim=3",
+        "--crop_size=48",
+        "--nspix=12",
+        "--val_nspix=12",
+    ),
     "--batchsize=1",
 ]
 

@@ -32,7 +32,8 @@ def test_killed_training_loses_the_step_in_work_alone(written_bsds, base_weights
     start, path = add_contours(load_model(base_weights), ContourNetwork()), tmp_path / "start.pth"
     save_checkpoint({"weights": start.model.state_dict(), **start.settings()}, path)
     options = [f"--bsds_root={written_bsds}", f"--init_weights={path}", "--resume=auto", "--contour_crops=1"]
-    options += ["--n_mid_channels=8", "--deepfdim=4", "--batchsize=2", "--crop_size=48", "--nspix=6-12"]
+    options += ["--recipe=original", "--n_mid_channels=8"]
+    options += ["--deepfdim=4", "--batchsize=2", "--crop_size=48", "--nspix=6-12"]
     options += [f"--train_iter={N_STEPS}", "--test_interval=4", "--val_nspix=12", "--log_interval=1"]
     options += ["--nworkers=0", "--device=cpu", "--precision=fp32", "--out_dir"]
     whole, killed = tmp_path / "whole", tmp_path / "killed"

@@ -87,7 +87,7 @@ def warnings_in(caplog):
 
 
 def advised_options(caplog):
-    return shlex.split(caplog.records[-1].getMessage().rpartition(": python ")[2])[1:]
+    return shlex.split(caplog.messages[-2].rpartition(": python ")[2])[1:]
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     for mask in Path("videos/masks").glob("*/00003.png"):  # Other frames of its videos are not new to it.
         mask.unlink()
     evaluation.main([*ON_VIDEOS, "--comp_model_weights=log/best_model.pth", "--nspix=8", *BRIEF])
-    assert "3 of 4 images belong to the data" in caplog.text
+    assert "skipped 3 of 4 images, because they trained" in caplog.text
 
 
 @pytest.mark.integration
@@ -345,16 +345,14 @@ def test_frames_that_an_export_lists_without_objects_are_not_annotated():
 
 
 @pytest.mark.parametrize("first_number", [0, 50])
-@pytest.mark.parametrize(("name", "is_disjoint"), [("bay", False), ("cove", True)])
-def test_every_frame_in_train_is_trained_on(name, is_disjoint, first_number, caplog):
-    """Only the name of a video in val decides whether the result may be optimistic."""
+@pytest.mark.parametrize(("name", "n_trained"), [("bay", 1), ("cove", 2)])
+def test_the_name_of_a_video_in_val_keeps_it_out_of_training(name, n_trained, first_number):
     write_video("bay", draw(0, (-3, -2, -1)), [1], root="videos/train")
     write_video("reef", draw(1, (-3, -2, -1)), [1], root="videos/train")
     numbers = range(first_number, first_number + 3)
     write_video(name, draw(0, (0, 1, 2)), numbers[1:2], root="videos/val", numbers=numbers)
     split = separate(open_videos("videos/train"), open_videos("videos/val"))
-    assert (len(split.train_set), len(split.val_set), split.is_disjoint) == (2, 1, is_disjoint)
-    assert ("1 training image, so the result may be optimistic" in caplog.text) != is_disjoint
+    assert (len(split.train_set), len(split.val_set), split.is_disjoint) == (n_trained, 1, True)
 
 
 @pytest.mark.slow
@@ -365,7 +363,7 @@ def test_the_only_video_gives_an_optimistic_verdict(caplog, monkeypatch):
     monkeypatch.setattr("lib.training.conclusion.list_doubts", list_doubts_of_a_gain)
     write_video("bay", draw(0, range(5)), [0, 4])
     training.main([*ON_VIDEOS, *ONE_STEP])
-    assert "optimistic" in caplog.messages[-2]
+    assert "optimistic" in caplog.messages[-3]
     (table,) = Path().rglob("pairs.csv")
     assert [line.split(",")[:2] for line in table.read_text().splitlines()[1:]] == [
         ["train", "bay"],
@@ -373,6 +371,8 @@ def test_the_only_video_gives_an_optimistic_verdict(caplog, monkeypatch):
     ]
     assert "1 image in train, 1 image in val" in caplog.text
     assert not re.search(r"\b1 (\w+ )?(images|pairs|videos)", caplog.text)
+    argv = [*ON_VIDEOS, *BRIEF, "--nspix=8", "--comp_model_weights=log/last_model.pth"]
+    assert {row["images"] for row in evaluation.main(argv)["videos"]} == {1}  # the held-out frame
 
 
 @pytest.mark.integration
@@ -418,19 +418,27 @@ def test_a_gap_needs_estimated_flow(script, data, capsys):
 
 
 @pytest.mark.slow
-def test_a_model_names_the_gap_of_its_training_if_the_option_is_omitted(caplog):
+def test_the_gap_of_a_checkpoint_applies_unless_the_option_sets_one(caplog, capsys):
     for seed, name in enumerate(["bay", "reef"]):
-        write_video(name, draw(seed, (-1, 0, 1)), [1])
-    frame = training.main([*ON_VIDEOS, *ONE_STEP, "--frame_gap=3"]).data.train_set.image_files[0]
+        write_video(name, draw(seed, (-1, -0.5, 0, 0.5, 1)), [2])
+        write_flow_files("flow", name, 5)
+    frame = training.main([*ON_VIDEOS, *ONE_STEP, "--frame_gap=2"]).data.train_set.image_files[0]
+    evaluated = shlex.split(caplog.messages[-1])[3:] + BRIEF
     SuperpixelLayer.from_checkpoint("log/best_model.pth").save_checkpoint("copy.safetensors")
+    segmented = [str(frame), "--flow", "--comp_model_weights=copy.safetensors", "--save_labels=labels.npy"]
+    labels, scores = [], []
+    for option in ([], ["--frame_gap=2"], ["--frame_gap=1"]):
+        segment.main([*segmented, "--nspix=8", *option])
+        labels.append(np.load("labels.npy").tolist())
+        scores.append(evaluation.main([*evaluated, *option])["videos"][-1]["asa"])
+    assert labels[0] == labels[1] != labels[2]
+    assert scores[0] == scores[1] != scores[2]
+
     for script, argv in (
-        (segment, [str(frame), "--flow", "--comp_model_weights=copy.safetensors"]),
-        (evaluation, [*ON_VIDEOS, *BRIEF, "--limit=1", "--comp_model_weights=log/best_model.pth"]),
-        (evaluation, [*ON_VIDEOS, *BRIEF, "--limit=1", "--compare=log/best_model.pth"]),
+        (segment, [*segmented, "--flow=flow/reef"]),
+        (evaluation, [*evaluated, "--flow=flow"]),
+        (evaluation, [*ON_VIDEOS, *BRIEF, "--compare=log/best_model.pth"]),
     ):
-        for option, n_warnings in (([], 1), (["--frame_gap=1"], 0)):
-            caplog.clear()
-            script.main([*argv, "--nspix=8", *option])
-            assert caplog.text.count("trained with --frame_gap 3") == n_warnings
-    training.main([*ON_VIDEOS, *ONE_STEP, "--init_weights=log/best_model.pth", "--out_dir=adjacent"])
-    assert load_model("adjacent/last_model.pth").scales.frame_gap is None
+        assert "trained with --frame_gap 2" in fails_with(script.main, argv, capsys)
+    training.main([*ON_VIDEOS, *ONE_STEP, "--init_weights=log/best_model.pth", "--out_dir=tuned"])
+    assert load_model("tuned/last_model.pth").scales.frame_gap == 2

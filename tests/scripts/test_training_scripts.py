@@ -22,7 +22,7 @@ from lib.runtime.errors import InputError
 SHORT = [
     *("--train_iter=6", "--log_interval=2", "--test_interval=3", "--save_interval=2", "--keep=2"),
     *("--batchsize=2", "--crop_size=48", "--nspix=6-12", "--val_nspix=12", "--nworkers=0"),
-    *("--device=cpu", "--precision=fp32"),
+    *("--recipe=original", "--device=cpu", "--precision=fp32"),
 ]
 NARROW = ["--n_mid_channels=4", "--deepfdim=4"]
 
@@ -100,6 +100,19 @@ def test_auto_takes_an_earlier_checkpoint_if_the_last_is_damaged(run_folder, cap
     assert "last_model.pth is damaged, or is not a checkpoint; trying an earlier checkpoint" in caplog.text
 
 
+@pytest.mark.parametrize("options", [[], ["--recipe=original"]])
+@pytest.mark.usefixtures("no_training")
+def test_a_run_that_stores_no_recipe_resumes_with_the_original_one(options, written_bsds, run_folder, caplog):
+    caplog.set_level(logging.INFO)
+    checkpoint = read_checkpoint(run_folder / "last_model.pth")
+    del checkpoint["options"]["recipe"]
+    torch.save(checkpoint, run_folder / "last_model.pth")
+    options = [*options, "--resume=auto", "--train_iter=7"]
+    run = train(train_base_model, *options, bsds_root=written_bsds, out_dir=run_folder)
+    assert (run.step, run.model.architecture, run.recipe.learning_rate) == (6, "ssn", 3e-3)
+    assert "recipe: original, steps: 7" in caplog.messages
+
+
 def test_a_recipe_that_has_changed_since_changes_no_run(written_bsds, run_folder):
     last_model = run_folder / "last_model.pth"
     checkpoint = read_checkpoint(last_model)
@@ -153,7 +166,7 @@ def test_images_that_were_trained_on_never_judge_a_run(run_folder, tmp_path, cap
         held_out = read_checkpoint(log / "last_model.pth")["validation_images"]
         assert held_out == (["a", "d", "g"] if not scores[1:] else ["d", "g"])
         assert f"on {len(held_out)} held-out images" in caplog.text
-        last_line = caplog.messages[-1]
+        last_line = caplog.messages[-2]
         assert last_line.startswith(
             "nothing was trained" if removed == "b" else ("next: ", "the checkpoint keeps")
         )

@@ -120,7 +120,7 @@ def test_a_run_continues_from_it_and_never_ends_worse(adapted, data, tmp_path, c
     adapt(data, tmp_path, f"--init_weights {adapted} {harmful} --hold_out 2")
     assert have_same_weights(*(load_model(each).model for each in (adapted, tmp_path / "best_model.pth")))
     assert "best_model.pth, with the initial weights" in caplog.text
-    assert caplog.messages[-1].startswith("next: ")
+    assert caplog.messages[-2].startswith("next: ")
 
 
 def test_gray_images_of_16_bits_with_instance_masks(tmp_path):

@@ -12,6 +12,7 @@ from skimage.data import binary_blobs
 
 import segment
 import train_base_model
+from lib.checkpoints.weights import read_checkpoint
 from lib.datasets.base import hold_out
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
@@ -30,7 +31,7 @@ def _in_empty_folder(tmp_path, monkeypatch, caplog):
 
 
 def train(options):
-    return train_base_model.main(f"{TINY} --device cpu {options}".split())
+    return train_base_model.main(f"{TINY} --recipe original --device cpu {options}".split())
 
 
 def write(path, pixels):
@@ -98,16 +99,72 @@ def test_a_resumed_run_that_has_trained_on_a_validation_video_is_not_disjoint():
     assert not prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, **options).is_disjoint
 
 
-def test_a_copied_frame_is_the_only_one_of_its_video_that_is_not_trained_on():
+def test_a_copied_frame_keeps_its_whole_video_out_of_training():
     for name in ("bus", "car", "van"):
         write_video(name, 4)
     Path("val").mkdir()
     for suffix in ("jpg", "png"):
         shutil.copy(f"data/car_2.{suffix}", f"val/other.{suffix}")
     data = prepare_data(FolderDataset(Path("data")), {"val": FolderDataset(Path("val"))})
-    frames = [f"{name}_{idx}" for name in ("bus", "car", "van") for idx in range(4)]
-    assert data.train_set.image_names == [frame for frame in frames if frame != "car_2"]
-    assert not data.is_disjoint  # The other frames of its video are trained on.
+    assert data.train_set.image_names == [f"{name}_{idx}" for name in ("bus", "van") for idx in range(4)]
+    assert data.is_disjoint
+
+
+def spread_video(name, layout, splits=("train", "val"), *, is_renumbered=False):
+    """Write a video of eight frames whose frames alternate between the splits."""
+    write_video(name, 8, "whole/{idx}.jpg", "whole/{idx}.png")
+    for idx in range(8):
+        number = idx // 2 if is_renumbered else idx
+        path = Path("data", layout.format(split=splits[idx % 2], name=name, idx=number))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        for suffix in (".jpg", ".png"):
+            Path(f"whole/{idx}{suffix}").rename(path.with_suffix(suffix))
+
+
+def prepare_splits(splits=("train", "val"), **options):
+    train_set, val_set = (FolderDataset(Path("data", split), **options) for split in splits)
+    return prepare_data(train_set, {"val": val_set})
+
+
+def videos_in(dataset):
+    return {name for name in ("park", "street") for image in dataset.image_names if name in image}
+
+
+@pytest.mark.parametrize("flow_paths", [None, []], ids=["images", "flow"])
+@pytest.mark.parametrize(
+    ("layout", "splits", "is_renumbered"),
+    [
+        ("{split}/{name}/{idx}", ("train", "val"), False),
+        ("{split}/{name}/{idx}", ("train2017", "ValidSet"), True),
+        ("{split}/{name}_{idx}", ("train", "val"), False),
+    ],
+)
+def test_a_video_in_the_val_folder_is_not_trained_on(layout, splits, is_renumbered, flow_paths):
+    spread_video("street", layout, splits, is_renumbered=is_renumbered)
+    spread_video("park", layout, 2 * splits[:1])
+    data = prepare_splits(splits, flow_paths=flow_paths)
+    assert (videos_in(data.train_set), videos_in(data.scored_set)) == ({"park"}, {"street"})
+    assert data.is_disjoint
+
+
+def test_splits_that_share_all_videos_are_divided_by_video():
+    for name in ("park", "street"):
+        spread_video(name, "{split}/{name}/{idx}")
+    data = prepare_splits()
+    assert (videos_in(data.train_set), videos_in(data.scored_set)) == ({"street"}, {"park"})
+
+
+def test_the_only_video_in_both_splits_is_rejected():
+    spread_video("street", "{split}/{name}/{idx}")
+    with pytest.raises(InputError, match=r"the only training video, in data.train.street, also validates"):
+        prepare_splits(flow_paths=[])
+
+
+def test_unnamed_videos_with_equal_frame_names_are_different_videos():
+    for split, name in (("train", "park"), ("val", "street")):
+        write_video(name, 4, f"data/{split}/{{idx}}.jpg", f"data/{split}/{{idx}}.png")
+    data = prepare_splits()
+    assert (len(data.train_set), len(data.scored_set), data.is_disjoint) == (4, 4, True)
 
 
 def test_the_frames_of_a_single_video_are_divided_but_not_disjoint():
@@ -118,29 +175,40 @@ def test_the_frames_of_a_single_video_are_divided_but_not_disjoint():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("n_images", "is_held_out", "is_too_few"), [(1, False, True), (4, True, True), (6, True, False)]
-)
-def test_the_verdict_says_what_it_rests_on(n_images, is_held_out, is_too_few, caplog):
+@pytest.mark.parametrize(("n_images", "is_too_few"), [(4, True), (6, False)])
+def test_the_verdict_says_what_it_rests_on(n_images, is_too_few, caplog):
     write_scenes("data", make_scenes("texture", n_images))
     train("--data_root data --val_nspix 6 --hold_out auto")
-    verdict, *caveats, advice = caplog.messages[-3 if is_too_few else -2 :]
+    verdict, *caveats, advice, _ = caplog.messages[-4 if is_too_few else -3 :]
     assert "gain over the default model: " in verdict
     assert advice.startswith(("next: python ", "use the default model: python "))
-    assert ("held-out" in caplog.text) == ("held-out" in verdict) == is_held_out
-    assert ("optimistic" in caplog.text) != is_held_out
-    assert ("optimistic" in str(caveats)) == (not is_held_out and verdict.startswith("gain"))
+    assert "held-out" in verdict
+    assert "optimistic" not in caplog.text
     assert caplog.text.count("fewer than three images") == str(caveats).count("fewer than") == is_too_few
-    assert "give --recipe adapt" in caplog.text
 
 
 @pytest.mark.slow
-def test_images_that_trained_the_initial_checkpoint_are_not_held_out():
-    write_scenes("data", make_scenes("texture", 4))
-    first = train("--data_root data --val_nspix 6").data
-    sources = [Path("log/last_model.pth")]
-    assert prepare_data(first.train_set, first.validation_sets, sources=sources).is_disjoint
-    assert not prepare_data(first.scored_set, {"val": first.train_set}, sources=sources).is_disjoint
+@pytest.mark.parametrize("recipe", ["adapt", "finetune"])
+def test_a_single_image_trains_a_run_but_does_not_validate_it(recipe, caplog):
+    write_scenes("data", make_scenes("texture", 1))
+    options = f"--data_root data --recipe {recipe} --batchsize 1 --crop_size 48 --nspix 4 --nworkers 0"
+    for n_steps in (1, 2):
+        run = train_base_model.main(f"{options} --resume auto --train_iter {n_steps}".split())
+        assert (len(run.data.train_set), run.data.validation_sets, run.gains) == (1, {}, {})
+        assert read_checkpoint("log/best_model.pth")["step"] == n_steps
+    assert "is not validated" in caplog.text
+    assert "--data_root OTHER_IMAGES" in caplog.messages[-1]
+
+
+def test_images_that_trained_the_initial_checkpoint_do_not_validate_a_run():
+    dataset = FolderDataset(Path(write_scenes("data", make_scenes("texture", 4))))
+    first = prepare_data(dataset.subset([0, 1]), {})
+    torch.save({"weights": {"bias": torch.zeros(1)}, **first.description}, "first.pth")
+    data = prepare_data(dataset.subset([3]), {"val": dataset.subset([1, 2])}, sources=["first.pth"])
+    assert (data.scored_set.image_files, data.is_disjoint) == (dataset.image_files[2:3], True)
+    assert data.description["validation_images"] == dataset.image_names[1:3]
+    with pytest.raises(InputError, match="trained on all validation images"):
+        prepare_data(dataset.subset([3]), {"val": dataset.subset([1])}, sources=["first.pth"])
 
 
 @pytest.mark.parametrize(
@@ -197,14 +265,14 @@ def test_the_number_of_superpixels_follows_the_objects_and_the_image_size(shape,
 
 
 def run_advised_command(caplog):
-    """Run the command of the last line, and return the number of superpixels in each saved label map."""
-    _, *options = shlex.split(caplog.messages[-1].rpartition(": python ")[2])
+    """Run the advised inference, and return the number of superpixels in each saved label map."""
+    _, *options = shlex.split(caplog.messages[-2].rpartition(": python ")[2])
     segment.main(options)
     return [len(np.unique(np.load(file))) for file in sorted(Path("log/superpixels").rglob("*.npy"))]
 
 
 @pytest.mark.slow
-def test_the_last_line_segments_the_folder_at_the_validated_scale(caplog):
+def test_the_advice_segments_the_folder_at_the_validated_scale(caplog):
     for name, root in (("a", "data/train"), ("b", "data/val")):
         write_objects(name, make_cells((160, 192)), root=root)
     train("--data_root data")

@@ -36,7 +36,7 @@ def test_a_short_recipe_reaches_the_ground_truth(train):
 @pytest.mark.slow
 def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
     caplog.set_level(logging.INFO)
-    train("--n_mid_channels 4 --train_iter 2 --log_interval 1")
+    train("--recipe original --n_mid_channels 4 --train_iter 2 --log_interval 1")
     training = train("--resume auto --train_iter 3 --batchsize 1 --lr 0.0001")
     assert "--batchsize changes from 2 to 1" in caplog.text
     assert "--lr changes from 0.003 to 0.0001" in caplog.text
@@ -58,7 +58,7 @@ def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
 )
 @pytest.mark.usefixtures("no_training")
 def test_unused_options_give_a_warning(train, caplog, options, unused):
-    train(f"--train_iter 1 --n_mid_channels 16 {options}")
+    train(f"--recipe original --train_iter 1 --n_mid_channels 16 {options}")
     named = " ".join(
         message.partition(" not used")[0] for message in caplog.messages if "not used" in message
     )

@@ -1,17 +1,19 @@
-"""The recipes lead from BSDS500 to a model like `fast`, and a run without a recipe points to them."""
+"""The recipes lead from BSDS500 to a model like `fast`, and the data chooses among them."""
 
 import shlex
 import shutil
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 import torch
 
+import inference_base_model
 import train_base_model
 import train_optflow_composite_model
+from helpers import fails_with
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.cli.advice import advise
-from lib.cli.entry_point import with_options
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError, RunError
 from lib.training.baselines import choose_baselines
@@ -19,6 +21,7 @@ from lib.training.build_models import build_fast_model, build_paper_model
 from lib.training.conclusion import conclude
 from lib.training.gain import DEFAULT_MODEL
 from programs import REPO_ROOT, run_python
+from scenes import make_scenes, write_scenes
 
 SHORT = "--bsds_root BSR --crop_size 64 --nspix 4 --val_nspix 8 --batchsize 2 --nworkers 0 --precision fp32"
 SCRIPTS = [(train_base_model, "--bsds_root BSR"), (train_optflow_composite_model, "--davis_root BSR")]
@@ -44,6 +47,7 @@ def train(options):
         ("--recipe gpu --teacher base --distill_steps 0", "base", 0, 0.003),
         ("--recipe cpu --distill_steps 9", "base", 9, 0.003),
         ("--distill_steps 9", "base", 9, 0.003),
+        ("--recipe original --distill_steps 9", "base", 9, 0.003),
         ("--recipe cpu --distill_steps 9 --teacher none", None, 0, 0.01),
         ("--recipe small", "base", 0, 0.006),
     ],
@@ -171,16 +175,86 @@ def test_a_new_detector_widens_the_margin_of_a_match(options, margin, caplog):
     assert caplog.text.count(f"a match needs at least -{margin}") == 2
 
 
-@pytest.mark.parametrize(("script", "data"), SCRIPTS)
-@pytest.mark.parametrize("options", ["", "--recipe cpu", "--train_iter 9"])
-def test_the_default_length_gives_a_command_before_any_data_is_read(script, data, options, caplog):
-    shutil.rmtree("BSR/BSDS500")
-    with pytest.raises(InputError, match="BSR"):
-        script.main(f"{data} --out_dir mine --device cpu {options}".split())
-    warnings = [with_options(message) for message in caplog.messages if "500,000 steps" in message]
-    commands = [shlex.split(message.partition(": python ")[2]) for message in warnings]
-    expected = [script.__file__, *f"{data} --device cpu --recipe cpu --out_dir mine_cpu".split()]
-    assert commands == ([] if options else [expected])
+@pytest.mark.parametrize(
+    ("options", "recipe", "n_steps"),
+    [
+        ("--bsds_root BSR", "cpu", 14_000),
+        ("--bsds_root BSR --train_iter 9", "cpu", 9),
+        ("--data_root BSR", "adapt", None),
+        ("--bsds_root BSR --recipe original", "original", 500_000),
+        ("--data_root BSR --recipe original", "original", 500_000),
+        ("--davis_root BSR", "cpu", 11_000),
+        ("--davis_root BSR --base_model_weights base", "cpu", 2400),
+        ("--davis_root BSR --recipe original", "original", 500_000),
+        ("--davis_root BSR --base_model_weights base --recipe original", "original", 500_000),
+    ],
+)
+def test_the_data_chooses_the_recipe(options, recipe, n_steps):
+    if "davis" in options:
+        args, _ = train_optflow_composite_model.read_options(options.split())
+    else:
+        args = train_base_model.read_options(options.split())
+    assert (args.recipe, args.train_iter) == (recipe, n_steps)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_training")
+def test_explicit_options_override_the_chosen_recipe(caplog):
+    run = train("--deepfdim 20 --pos_scale 5 --niter 4 --lr 0.002")
+    assert "recipe: cpu, steps: 14,000, chosen for the data; see --recipe" in caplog.messages
+    assert (run.model.n_learned_features, run.segmenter.scales.pos_scale) == (20, 5)
+    assert (run.recipe.n_iter, run.recipe.learning_rate) == (4, 0.002)
+    assert run.model.contours is not None
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_training")
+def test_initial_weights_keep_their_network_and_settings_in_the_chosen_recipe():
+    run, base = train("--init_weights base"), load_model("base")
+    assert (run.model.config(), run.segmenter.scales) == (base.model.config(), base.scales)
+
+
+@pytest.mark.parametrize("option", ["--deepfdim 20", "--n_mid_channels 64", "--init_weights base"])
+def test_an_option_that_adapt_cannot_follow_names_the_other_recipes(option, capsys):
+    write_scenes("data", make_scenes("rgb", 2))
+    assert "--recipe cpu trains a new" in fails_with(
+        train_base_model.main, f"--data_root data {option}".split(), capsys
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "data", "n_images"),
+    [
+        (train_base_model, "--bsds_root BSR", 2),
+        (train_base_model, "--data_root 'my data' --recipe cpu --hold_out 3 --ignore_label 7", 1),
+        (train_optflow_composite_model, "--data_root 'my data' --extra 'my data/depth' --hold_out 3", 1),
+    ],
+)
+def test_the_last_line_evaluates_the_checkpoint_on_unseen_images(script, data, n_images, caplog):
+    scenes = zip(make_scenes("rgb", 3), make_scenes("depth", 3), strict=True)
+    write_scenes("my data", [scene._replace(extra=other.extra) for scene, other in scenes])
+    script.main(shlex.split(f"{data} --train_iter 1 --batchsize 1 --nworkers 0 --out_dir 'my $run'"))
+    _, _, path, *options = shlex.split(caplog.messages[-1])
+    assert str(Path("my $run/best_model.pth")) in options
+    (rows,) = import_module(Path(path).stem).main([*options, "--nworkers=0", "--metrics=asa"]).values()
+    assert {row["images"] for row in rows} == {n_images}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("left", "options", "is_noticed"),
+    [
+        ("base", [], True),
+        ("base", ["--base_model_weights=log/best_model.pth"], False),
+        ("fast_flow", [], False),
+    ],
+)
+def test_inference_notices_the_model_of_a_training_run(left, options, is_noticed, caplog):
+    Path("log").mkdir()
+    shutil.copy(SHIPPED_WEIGHTS[left], "log/best_model.pth")
+    inference_base_model.main(["BSR/BSDS500/data/images/test/100.jpg", "--nspix=8", *options])
+    assert ("from a training run, is not used; add --base_model_weights log" in caplog.text) == is_noticed
 
 
 @pytest.mark.parametrize(("script", "data"), SCRIPTS)

@@ -81,7 +81,8 @@ def test_train_on_own_images(bsds_root, composite_weights, contour_weights, tmp_
 def test_fine_tuning_says_what_contours_are_worth(bsds_root, contour_weights, tmp_path, caplog):
     caplog.set_level("INFO")
     options = [f"--bsds_root={bsds_root}", f"--init_weights={contour_weights}", "--n_mid_channels=8"]
-    options += ["--deepfdim=4", "--train_iter=1", "--batchsize=1", "--crop_size=48", "--nspix=6-12"]
+    options += ["--recipe=original", "--deepfdim=4"]
+    options += ["--train_iter=1", "--batchsize=1", "--crop_size=48", "--nspix=6-12"]
     options += ["--val_nspix=12", "--nworkers=0", "--device=cpu", f"--out_dir={tmp_path / 'log'}"]
     train_base_model.main(options)
     assert len(re.findall(r"without the boundary detector on bsds_val: ASA \d\.\d{4}", caplog.text)) == 1
