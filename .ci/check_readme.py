@@ -29,14 +29,6 @@ SHORTER = {
     "train_base_model.py": "--train_iter 2 --batchsize 2 --crop_size 64",
     "train_optflow_composite_model.py": "--train_iter 2 --batchsize 2 --crop_size 64",
 }
-# The generated backbone has another checksum than the real one. This program accepts it, and runs a script.
-WITH_BACKBONE = """
-import runpy, sys
-from lib.training import contour_network
-contour_network._BACKBONE_SHA256 = sys.argv[1]
-del sys.argv[:2]
-runpy.run_path(sys.argv[0], run_name="__main__")
-"""
 
 
 def draw_disk(seed: int, shift: int = 0) -> tuple[Image.Image, np.ndarray]:
@@ -77,25 +69,7 @@ def write_davis(root: Path) -> None:
             Image.fromarray(255 * mask.astype(np.uint8)).save(masks / f"{idx:05}.png")
 
 
-def write_backbone(cache: Path) -> str:
-    """Write a random backbone into a Hugging Face cache, and return its checksum."""
-    from lib.checkpoints.tensors import encode_safetensors
-    from lib.training import contour_network as source
-
-    weights = {}
-    for name, weight in source.ContourNetwork().stages.state_dict().items():
-        for ours, theirs in source._NAMES_IN_TIMM.items():
-            name = re.sub(ours, theirs, name)
-        weights[name] = weight
-    repo, commit = cache / f"models--{source._BACKBONE_REPO.replace('/', '--')}", 40 * "a"
-    file = repo / "snapshots" / commit / source._BACKBONE_FILE
-    for path, content in ((repo / "refs/main", commit.encode()), (file, encode_safetensors(weights, {}))):
-        path.parent.mkdir(parents=True)
-        path.write_bytes(content)
-    return source.file_sha256(file)
-
-
-def list_commands(block: str, language: str, checksum: str) -> list[Command]:
+def list_commands(block: str, language: str) -> list[Command]:
     """Return the commands of a code block, without the installations, which .ci/run carries out."""
     if language == "python":
         return [(f"Python: {block.splitlines()[0]} ...", shlex.join(["python", "-c", block]))]
@@ -107,8 +81,6 @@ def list_commands(block: str, language: str, checksum: str) -> list[Command]:
                 sys.exit(f".ci/run does not run this command of the README: {line}")
         elif line:
             short = " ".join([line, *(options for name, options in SHORTER.items() if name in line)])
-            if "--recipe scratch" in line:
-                short = short.replace("python", shlex.join(["python", "-c", WITH_BACKBONE, checksum]), 1)
             commands.append((line, short))
     return commands
 
@@ -138,13 +110,12 @@ def main() -> None:
             (folder / path.name).symlink_to(path)
         write_bsds(folder / "BSR")
         write_davis(folder / "DAVIS2016/DAVIS")
-        checksum = write_backbone(folder / "hub")
         # The blocks of the training depend only on each other, so they run in parallel with the others.
         training: list[Command] = []
         others: list[Command] = []
         for language, block in re.findall(r"^```(bash|python)\n(.*?)^```$", readme, re.DOTALL | re.MULTILINE):
             chain = training if re.search(r"\btrain_\w+\.py|\blog\w*/", block) else others
-            chain += list_commands(block, language, checksum)
+            chain += list_commands(block, language)
         if not all(pool.map(partial(run_in_order, folder=folder), (training, others))):
             sys.exit("A command or an example of the README failed.")
 

@@ -18,6 +18,7 @@ from lib.runtime.errors import InputError
 from ssn_superpixels import load_model, shipped_weights
 
 SHORT = ["--train_iter=3", "--batchsize=1", "--crop_size=48", "--nspix=12", "--deepfdim=3", "--device=cpu"]
+SHORT += ["--recipe=original"]
 FAILING_RUN = """
 import multiprocessing, sys
 import train_base_model

@@ -238,7 +238,10 @@ def test_composite_training(composite_options, tmp_path, monkeypatch, caplog, re
         (["--bsds_root={bsds}", "--crop_size=4", "--nspix=17"], "`n_spixels` 17 exceeds the 16 pixels of"),
         (["--bsds_root={bsds}", "--val_nspix=9999"], "val_n_spixels"),
         (["--bsds_root={bsds}", "--init_weights=none"], "--init_weights none: expected a checkpoint"),
-        (["--bsds_root={bsds}", "--init_weights={run}/best_model.pth"], "`n_learned_features` 15 contradict"),
+        (
+            ["--bsds_root={bsds}", "--recipe=original", "--init_weights={run}/best_model.pth"],
+            "`n_learned_features` 15 contradict",
+        ),
         (["--bsds_root={bsds}", "--choose_settings", "--fine_factor=2"], "--fine_factor is tuned by"),
         (["--bsds_root={bsds}", "--out_dir={run}"], "`out_dir` .* contains an earlier run: choose another"),
         (["--resume={run}/best_model.pth"], "contains no training state; resume from a last_model.pth"),
