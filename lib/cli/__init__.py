@@ -24,5 +24,4 @@ from lib.cli.options import (
     option,
     stored_frame_gap,
     uses_davis,
-    warn_of_omitted_gap,
 )

@@ -216,7 +216,8 @@ def plain_fusion(monkeypatch, tmp_path):
 @pytest.mark.integration
 def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    write_scenes("data", make_scenes("depth", 2))
+    scenes = zip(make_scenes("rgb", 2), make_scenes("depth", 2), strict=True)
+    write_scenes("data", [scene._replace(extra=other.extra) for scene, other in scenes])
     data, short = "--data_root data/images", "--train_iter 1 --batchsize 2 --val_nspix 6"
     train_base_model.main(f"{data} {short} --recipe adapt --fusion_architecture plain --out_dir a".split())
     data += " --extra data/depth"

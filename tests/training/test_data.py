@@ -99,6 +99,13 @@ def test_a_resumed_run_that_has_trained_on_a_validation_video_is_not_disjoint():
     assert not prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, **options).is_disjoint
 
 
+@pytest.mark.usefixtures("davis")
+def test_a_run_that_stores_unseparated_sets_resumes_with_them():
+    torch.save({"weights": {"bias": torch.zeros(1)}, "is_separated": False}, "last_model.pth")
+    data = prepare_data(open_davis("a", "b"), {"val": open_davis("b")}, resume=Path("last_model.pth"))
+    assert (len(data.train_set), data.is_disjoint, data.description["is_separated"]) == (8, False, False)
+
+
 def test_a_copied_frame_keeps_its_whole_video_out_of_training():
     for name in ("bus", "car", "van"):
         write_video(name, 4)
