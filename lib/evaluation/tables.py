@@ -19,7 +19,7 @@ from scipy.integrate import trapezoid
 from lib.files.atomic import atomic_path
 from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, SPIXEL_METRICS, Metric
 from lib.outputs.spreadsheets import is_empty, open_table
-from lib.runtime.defaults import BASE
+from lib.runtime.defaults import BASE, SHIPPED_WEIGHTS
 
 Row = dict[str, Any]
 
@@ -250,10 +250,10 @@ def write_tables(
     write_csv(out_dir / "scores.csv", rows)
     write_csv(out_dir / "seconds.csv", seconds)
     if all_curves:
-        write_csv(out_dir / "curve_means.csv", all_curves)
+        write_csv(out_dir / "curve_means.csv", _without_model(all_curves))
     more: dict[str, Sequence[Row]] = {"curve_means": all_curves}
     if comparisons:
-        write_csv(out_dir / "comparisons.csv", comparisons)
+        write_csv(out_dir / "comparisons.csv", _without_model(comparisons))
         more["comparisons"] = comparisons
     write_summary(out_dir, "", record, pages, metrics, summaries, **more)
 
@@ -262,6 +262,11 @@ def _without_errors(summary: Row) -> Row:
     """Return a summary without its standard errors."""
     errors = set(map(error_column, WITH_ERRORS))
     return {name: value for name, value in summary.items() if name not in errors}
+
+
+def _without_model(rows: Sequence[Row]) -> list[Row]:
+    """Return rows without the column "model"."""
+    return [{name: value for name, value in row.items() if name != "model"} for row in rows]
 
 
 def write_summary(
@@ -284,7 +289,10 @@ def write_summary(
         page += [f"## {title}\n\n{table}" for title, table in tables.items() if table]
     page.append(", ".join(f"{metric.symbol}: {metric.title}" for metric in metrics))
     write_text(out_dir / f"{prefix}summary.md", "\n\n".join(page) + "\n")
-    write_csv(out_dir / f"{prefix}summary.csv", [_without_errors(row) for row in summaries])
+    rows = [_without_errors(row) for row in summaries]
+    # The key "base" could be taken for the name of a pretrained model, so such models are named.
+    has_pretrained = any(row.get("model") in SHIPPED_WEIGHTS for row in rows)
+    write_csv(out_dir / f"{prefix}summary.csv", rows if has_pretrained else _without_model(rows))
     content = {**record, "summaries": summaries, **more}
     write_text(out_dir / f"{prefix}results.json", to_json(content, indent=2) + "\n")
 

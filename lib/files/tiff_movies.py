@@ -40,7 +40,7 @@ def read_timing(path: Path) -> tuple[int, np.ndarray | None]:
         n_frames = sum(sizes.get("T", 1) for _, sizes in _find_parts(tiff))
         about = tiff.imagej_metadata or {}
         times = np.arange(n_frames) * to_seconds(about.get("finterval"), about.get("tunit", "s"))
-        if tiff.is_ome:
+        if tiff.ome_metadata:
             times = _read_ome_times(tiff.ome_metadata, n_frames)
     return n_frames, times if (np.diff(times) > 0).all() and np.isfinite(times).all() else None
 

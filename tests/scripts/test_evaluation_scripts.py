@@ -62,6 +62,12 @@ def test_result_files_name_the_checkpoint(base_argv, base_weights, tmp_path):
     assert len(re.findall(r"^\| base +\| fast ", (tmp_path / "summary.md").read_text(), re.M)) == 2
 
 
+def test_csv_files_keep_their_columns_without_a_pretrained_model(base_argv, base_weights, tmp_path):
+    eval_base_model.main([*base_argv, "--nspix=24", "--metrics=asa", f"--out_dir={tmp_path}"])
+    assert "model" not in (tmp_path / "summary.csv").read_text().splitlines()[0]
+    assert json.loads((tmp_path / "results.json").read_text())["summaries"][0]["model"] == str(base_weights)
+
+
 @pytest.mark.parametrize(("seconds", "n_lines"), [(60, 0), (0, 1)])
 def test_progress_is_logged_without_a_terminal(seconds, n_lines, base_argv, monkeypatch, caplog):
     caplog.set_level("INFO")
