@@ -46,9 +46,9 @@ def check_outputs(outputs: Iterable[Output], inputs: Iterable[Path]) -> None:
     real_folder = cache(os.path.realpath)  # Most files share their folder, and are not links.
 
     def resolve(path: Path) -> str:
-        return (
-            os.path.realpath(path) if path.is_symlink() else f"{real_folder(path.parent)}{os.sep}{path.name}"
-        )
+        if path.is_symlink():
+            return os.path.realpath(path)
+        return os.path.join(real_folder(path.parent), path.name)
 
     users = dict.fromkeys(map(resolve, inputs), "an input")
     for output in outputs:

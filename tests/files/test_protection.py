@@ -65,7 +65,7 @@ def edit(file):
             file.write_text(file.read_text().replace('data-label="1"', 'data-label="cat"'))
         case _:
             content = json.loads(file.read_text())
-            content.get("features", content.get("annotations")).pop()
+            next(content[key] for key in ("features", "annotations", "shapes") if key in content).pop()
             file.write_text(json.dumps(content))
 
 
@@ -84,10 +84,13 @@ def remove_seal(file):
         *(f"labels=out.{suffix}" for suffix in ("png", "npy", "tif", "h5")),
         *(f"outlines=out.{suffix}" for suffix in ("geojson", "svg", "gpkg")),
         *("annotations=out.json", "annotations=out.zip", "features=out.npz"),
+        "annotations=labelme.json",
     ],
 )
 def test_only_unedited_results_are_replaced(option, monkeypatch):
     file, argv = Path(option.partition("=")[2]), ["a.png", f"--save_{option}"]
+    if file.stem == "labelme":
+        argv.append("--annotation_format=labelme")
     if file.suffix == ".npz":
         argv.append("--base_model_weights=fast")
     if file.suffix == ".gpkg":
