@@ -232,7 +232,7 @@ def test_a_fusion_network_works_in_all_scripts(plain_fusion, tmp_path, monkeypat
     weights = "--comp_model_weights c/best_model.pth --nspix 6"
     (rows,) = eval_optflow_composite_model.main(f"{data} {weights} --nworkers 0".split()).values()
     assert (rows[-1]["method"], rows[-1]["n_spixels"]) == ("composite", 6)
-    segment.main(f"data/images/depth_0.png --extra data/depth {weights} --save_labels a.npy".split())
+    segment.main(f"data/images/rgb_0.png --extra data/depth {weights} --save_labels a.npy".split())
     assert np.load("a.npy").max() == 5
 
 
