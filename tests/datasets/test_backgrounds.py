@@ -145,7 +145,7 @@ def test_the_object_iou_is_empty_unless_the_background_is_known(caplog):
     write_videos(a=2 * [255 * DISK])
     expected = evaluate()["mean_iou_foreground"]
     write_videos(a=2 * [255 * INVERTED])
-    assert evaluate()["mean_iou_foreground"] in ("", "nan")
+    assert evaluate()["mean_iou_foreground"] == ""
     assert "give `background` 255 if" in caplog.text
     assert evaluate("--background 255")["mean_iou_foreground"] == expected
 

@@ -442,3 +442,13 @@ def test_the_gap_of_a_checkpoint_applies_unless_the_option_sets_one(caplog, caps
         assert "trained with --frame_gap 2" in fails_with(script.main, argv, capsys)
     training.main([*ON_VIDEOS, *ONE_STEP, "--init_weights=log/best_model.pth", "--out_dir=tuned"])
     assert load_model("tuned/last_model.pth").scales.frame_gap == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "chooses_gap"),
+    [("--supervoxels 5", True), ("--supervoxels 5 --frame_gap 1", False), ("--temporal", False)],
+)
+def test_supervoxels_choose_their_gap_by_default(options, chooses_gap, monkeypatch):
+    write_videos()
+    monkeypatch.setattr("lib.inference.video_files.segment_video", lambda *inputs: inputs[3])
+    assert segment.main(f"videos/images/bay --flow {options}".split()).chooses_gap == chooses_gap
