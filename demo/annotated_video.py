@@ -1,32 +1,34 @@
 """The video of one visitor of the demo page: its frames, its graph, and the masks that the clicks give."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import threading
 import weakref
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from demo.clicks import CUT_OUT, Click, Marks, View
-from demo.downloads import MAX_MASK_OBJECTS, write_archive
+import numpy as np
+
+from demo.clicks import CUT_OUT, Click, FoundObjects, Marks, View
+from demo.downloads import MAX_MASK_OBJECTS, read_archive, write_archive
 from demo.notices import collect_warnings
+from demo.objects import edit_video
 from demo.segmenting import RecentSuperpixels
+from demo.settings import Settings
 from demo.videos import open_within_limits, write_frames
-from lib.checkpoints.weights import load_model
 from lib.files.images import read_image_shape
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
-
-if TYPE_CHECKING:
-    import numpy as np
-
-    from demo.annotation import PageAnnotation
-    from demo.settings import Settings
-    from lib.video.annotation.source import VideoSource
-    from lib.video.annotation.state import State
+from lib.video.annotation.corrections import propagate_edits, search_objects
+from lib.video.annotation.mask_folder import MaskFolder
+from lib.video.annotation.source import VideoSource
+from lib.video.annotation.state import State
+from lib.video.annotation.storage import read_state, write_state
+from lib.video.annotation.video_annotation import watch_progress
+from lib.video.discovery.motion import check_motion_channels
+from lib.video.discovery.objects import StageProgress
 
 Clicks = tuple[Click, ...]  # as `Marks.numbered_clicks`
 Report = Callable[[str, int, int], None]  # It takes a stage, and the numbers of finished and of all frames.
@@ -54,8 +56,8 @@ class Result(NamedTuple):
 class AnnotatedVideo:
     """An open video. Its files lie in a subfolder of `folder`, which is deleted with this object.
 
-    The events of a page can arrive out of order, and do not wait for a propagation. The `VideoAnnotation`
-    after each sequence of clicks is therefore kept. These copies share their masks.
+    The events of a page can arrive out of order, and do not wait for a propagation. The state after each
+    sequence of clicks is therefore kept. These states share their masks.
 
     Attributes
     ----------
@@ -63,8 +65,8 @@ class AnnotatedVideo:
         The frames as image files.
     is_cancelled : bool
         Setting it stops `propagate` and `find_objects` at the next frame.
-    found : list of Click
-        The result of `find_objects` that the page has yet to add to the marks.
+    pending : callable or None
+        The edit that adds found or loaded objects, until the page has applied it to the marks.
     failure : str or None
         The reason why the last propagation has no result.
     progress : (str, int, int) or None
@@ -74,11 +76,9 @@ class AnnotatedVideo:
     """
 
     def __init__(self, upload: str, folder: Path, max_megapixels: float, segment: RecentSuperpixels) -> None:
-        from demo.annotation import PageAnnotation
-        from lib.video.annotation.state import State
 
         self.upload, self.is_cancelled = upload, False
-        self.found: list[Click] = []
+        self.pending: Callable[[Marks], Marks] | None = None
         self.failure: str | None = None
         self.progress: tuple[str, int, int] | None = None
         self.played: Path | None = None
@@ -91,9 +91,8 @@ class AnnotatedVideo:
         self._segment = segment
         self._source: tuple[str, VideoSource] | None = None  # with its checkpoint
         self._results: list[Result] = []
-        blank = PageAnnotation((State.blank(len(self.frames), self.shape),))
-        self._annotations: dict[Clicks, PageAnnotation] = {(): blank}
-        self._seen: dict[Clicks, PageAnnotation] = {}  # those that a propagation has overtaken
+        self._states: dict[Clicks, State] = {(): State((len(self.frames), *self.shape))}
+        self._seen: dict[Clicks, State] = {}  # those that a propagation has overtaken
         self._archive: tuple[Path, list[str], Path] | None = (
             None  # with the folder and the names that it holds
         )
@@ -116,29 +115,27 @@ class AnnotatedVideo:
 
     def is_propagated(self, marks: Marks, weights: str) -> bool:
         """Return True if the last propagation has used a checkpoint, and all clicks that have an effect."""
-        result, state = self.find_result(marks), self.annotation(marks).state
-        return result is not None and result.weights == weights and result.state.shown is state.shown
+        result, state = self.find_result(marks), self.state(marks)
+        return result is not None and result.weights == weights and result.state.objects is state.objects
 
     def labels(self, marks: Marks, frame: int) -> np.ndarray:
         """Return the mask (H, W) of a frame, in which `marks.all_names` are numbered from 1."""
-        return self.annotation(marks).labels(frame)
+        return self.state(marks).labels(frame)
 
-    def annotation(self, marks: Marks) -> PageAnnotation:
-        """Return the annotation after all clicks. Only the new ones are applied."""
+    def state(self, marks: Marks) -> State:
+        """Return the state after all clicks. Only the new ones are applied."""
         if len(marks.all_names) > MAX_MASK_OBJECTS:
             raise InputError(f"A video holds at most {MAX_MASK_OBJECTS} objects. Undo the last click.")
         clicks = marks.numbered_clicks
         with self._lock:
-            n_applied = next(n for n in range(len(clicks), -1, -1) if clicks[:n] in self._annotations)
-            annotation = self._annotations[clicks[:n_applied]]
+            n_applied = next(n for n in range(len(clicks), -1, -1) if clicks[:n] in self._states)
+            state = self._states[clicks[:n_applied]]
             for end in range(n_applied + 1, len(clicks) + 1):
                 if end < len(clicks) and clicks[end].found and clicks[end].found is clicks[end - 1].found:
                     continue  # The objects of one search are added together.
-                annotation = annotation.after(
-                    clicks[:end], self._segment.in_view, self._seen.get(clicks[:end])
-                )
-                self._annotations[clicks[:end]] = annotation
-        return annotation
+                state = edit_video(state, clicks[:end], self._segment.in_view, self._seen.get(clicks[:end]))
+                self._states[clicks[:end]] = state
+        return state
 
     def archive(self, result: Result, names: list[str]) -> Path:
         """Return the download of a propagation, whose objects may have been renamed since."""
@@ -149,60 +146,75 @@ class AnnotatedVideo:
     def propagate(self, marks: Marks, weights: str, device: Any, report: Report) -> None:
         """Propagate the edits, and save the results. The first call with a checkpoint builds the graph."""
         clicks, progress = marks.numbered_clicks, self._watch(report)
-        with self._lock:  # Later clicks have been undone.
-            self._take_later(self._annotations, clicks)
-            self._take_later(self._seen, clicks)
-        progress("reading the keyframes", 0, len(self.frames))
-        annotation = self._load_model(marks, weights, device)
-        if not annotation.objects:
+        state, result = self.state(marks), self.find_result(marks)
+        if not state.objects:
             raise InputError("Click an object first.")
+        with self._lock:  # Later clicks have been undone.
+            _take_later(self._states, marks)
+            _take_later(self._seen, marks)
+        if result is not None and result.weights != weights:
+            state = replace(state, objects={label: each.outdate() for label, each in state.objects.items()})
         folder = Path(tempfile.mkdtemp(dir=self._folder))
         with collect_warnings() as warnings:
-            annotation.save(folder, progress=progress)
+            state = propagate_edits(state, self._load_model(weights, device), progress)
+            write_state(state, MaskFolder(folder, self._video), {}, progress)
         with self._lock:
-            self._seen |= self._take_later(self._annotations, clicks)
-            self._annotations[clicks] = annotation.without_model()
+            self._seen |= _take_later(self._states, marks)
+            self._states[clicks] = state
             earlier = [each for each in self._results if each.clicks[: len(clicks)] != clicks]
-            self._results = [*earlier, Result(clicks, annotation.state, weights, folder, warnings)]
+            self._results = [*earlier, Result(clicks, state, weights, folder, warnings)]
 
     def find_objects(self, marks: Marks, settings: Settings, device: Any, report: Report) -> list[Click]:
         """Return an automatic click for each moving object that the objects of the marks do not cover."""
-        from lib.video.discovery.motion import check_motion_channels
-
-        check_motion_channels(load_model(settings.weights).model.n_motion_features)
-        if self.annotation(marks).objects and not self.is_propagated(marks, settings.weights):
+        source = self._load_model(settings.weights, device)
+        check_motion_channels(source.segmenter.model.n_motion_features)
+        if self.state(marks).objects and not self.is_propagated(marks, settings.weights):
             self.propagate(marks, settings.weights, device, report)
-        found = self._load_model(marks, settings.weights, device).search(self._watch(report))
-        if not found.n_objects:
+        tracks = search_objects(self.state(marks), source, None, self._watch(report))
+        if not tracks:
             raise InputError(f"No {'further ' if marks.names else ''}moving object was found.")
-        click = Click(0, 0, CUT_OUT, "object", View(0, 0, *self.shape), settings, found=found)
-        return min(found.n_objects, MAX_MASK_OBJECTS - len(marks.all_names)) * [click]
+        click = Click(0, 0, CUT_OUT, "object", View(0, 0, *self.shape), settings, found=FoundObjects(tracks))
+        return min(len(tracks), MAX_MASK_OBJECTS - len(marks.all_names)) * [click]
 
-    def _load_model(self, marks: Marks, weights: str, device: Any) -> PageAnnotation:
-        """Return the annotation with the model of a checkpoint. The graph of the last one is kept."""
-        from lib.video.annotation.source import VideoSource
+    def load(self, archive: Path, settings: Settings) -> tuple[Click, list[str]]:
+        """Return the arguments of `Marks.load` for a download of this video."""
+        with tempfile.TemporaryDirectory(dir=self._folder) as temporary:
+            folder = Path(temporary, archive.name)
+            names = read_archive(archive, folder)
+            try:
+                state = read_state(folder, self._video)
+            except InputError as error:
+                raise InputError(str(error).replace(str(folder), archive.name)) from error
+        if not state.objects or max(state.objects) > MAX_MASK_OBJECTS:
+            raise InputError(f"{archive.name} must hold objects with labels from 1 to {MAX_MASK_OBJECTS}.")
+        click = Click(0, 0, CUT_OUT, "", View(0, 0, *self.shape), settings, found=FoundObjects(loaded=state))
+        labels = range(1, max(state.objects) + 1)
+        return click, [names.get(k) or f"object {k}" if k in state.objects else "" for k in labels]
 
-        source, result = self._source, self.find_result(marks)  # Another thread may call `free_memory`.
+    def _load_model(self, weights: str, device: Any) -> VideoSource:
+        """Return the video with the model of a checkpoint. The graph of the last one is kept."""
+        source = self._source  # Another thread may call `free_memory`.
         if source is None or source[0] != weights:
             segmenter = Segmenter.from_checkpoint(weights, device=device)
             source = self._source = weights, VideoSource(segmenter, self._video)
-        is_outdated = result is not None and result.weights != weights
-        return self.annotation(marks).with_model(source[1], is_outdated=is_outdated)
+        return source[1]
 
-    def _watch(self, report: Report) -> Report:
-        """Return a function that reports the progress of a task, and ends the task if it is cancelled."""
+    def _watch(self, report: Report) -> StageProgress:
+        """Return a wrapper of loops that reports the progress of a task, and ends it if it is cancelled."""
 
         def watch(stage: str, n_finished: int, n_items: int) -> None:
             if self.is_cancelled:
                 raise CancelledError
             report(stage.capitalize(), n_finished, n_items)
 
-        return watch
+        return watch_progress(watch)
 
-    @staticmethod
-    def _take_later(
-        annotations: dict[Clicks, PageAnnotation], clicks: Clicks
-    ) -> dict[Clicks, PageAnnotation]:
-        """Remove and return the annotations that have further clicks after some."""
-        later = [key for key in annotations if len(key) > len(clicks) and key[: len(clicks)] == clicks]
-        return {key: annotations.pop(key) for key in later}
+
+def _take_later(states: dict[Clicks, State], marks: Marks) -> dict[Clicks, State]:
+    """Remove and return the states that have further clicks, unless Undo can bring them back after Clear."""
+    clicks, cleared = marks.numbered_clicks, marks.cleared
+    later = [key for key in states if len(key) > len(clicks) and key[: len(clicks)] == clicks]
+    while cleared is not None:
+        kept, cleared = cleared.numbered_clicks, cleared.cleared
+        later = [key for key in later if key != kept[: len(key)]]
+    return {key: states.pop(key) for key in later}

@@ -20,9 +20,11 @@
 
     window.hasUnsentMarks = () => pending.mark.length > 0;
 
-    function recordButton({ target }) {
-        const id = target.closest("button")?.id;
-        if (id !== "mark") pending[id]?.push({ order: ++nEvents });
+    function recordButton(event) {
+        const id = event.target.closest("button")?.id;
+        // The second half of a double click would end the next object too.
+        if (event.detail > 1 && ["delete", "merge"].includes(id)) event.stopImmediatePropagation();
+        else if (id !== "mark") pending[id]?.push({ order: ++nEvents });
     }
 
     // A field sends only its last value, so only its last event counts.

@@ -26,6 +26,8 @@ STYLE = """
 .column:has(> .row #frame) .result img { max-height: clamp(300px, 100vh - 320px, 1000px); }
 .result img { margin: auto; }
 #objects { flex-wrap: nowrap; gap: 4px; align-items: stretch; }
+#objects input { padding-right: 24px; text-overflow: ellipsis; }
+.gradio-container { --block-info-text-color: var(--body-text-color); }
 #progress progress { width: 100%; }
 .result img { touch-action: pinch-zoom; user-select: none; }
 .trail { position: fixed; inset: 0; width: 100%; height: 100%; z-index: 1000; pointer-events: none; }
@@ -45,14 +47,14 @@ Click an object to select it, or drag to paint superpixels. The right button or 
 **N** starts a new object, and **Z** undoes. Zoom in on small objects. A focus click gives an area more \
 superpixels. Changed settings apply to the next stroke, and to the clicks of the next object."""
 _VIDEO_TITLE = """## Superpixels and interactive segmentation
-Click an object or drag to paint superpixels, and press **Propagate**. To correct a mask, choose its frame \
-and its object, edit it, and propagate again. The right button or Shift removes an area. \
+Press **Find moving objects**, or click or paint an object, and press **Propagate**. Choose an object to \
+correct it in any frame, to **Delete** it, or to **Merge** it. The right button or Shift removes an area. \
 **N** starts a new object, **Z** undoes, and the **arrow keys** change the frame."""
 _NAME_INFO = '"cat 1" and "cat 2" share a category.'
 _TRAINING = """Label every object in an image, because training treats the rest as background. \
 Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
 
-`python train_base_model.py --data_root data --recipe adapt --out_dir log_data`
+`python train_base_model.py --data_root data --out_dir log_data`
 
 To use the adapted model here, upload `log_data/best_model.pth` under *Model and settings*."""
 _TRAINING_WITH_FLOW = """First write the frames of your video to `videos/images/clip`:
@@ -83,7 +85,8 @@ class Widgets:
         first_video = None if video is None else str(video.absolute())
         gr.set_static_paths([CAT, *CLIP, HORSE, *filter(None, [first_video])])  # These are not copied.
         self.revision = gr.Textbox(visible="hidden", container=False)  # A new value redraws the result.
-        # `unsaved.js` compares the fingerprints of the current objects and of those in the download.
+        # `unsaved.js` compares the fingerprints of the current objects and of those in the download. The
+        # latter also names the format of its file, after a bar.
         self.work = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="work")
         self.offered = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="offered")
         self.timer = gr.Timer(1, active=False)  # It asks for the progress of a propagation.
@@ -160,6 +163,7 @@ class Widgets:
             self.frame = gr.Slider(0, 1, 0, step=1, label="Frame", buttons=[], scale=4, elem_id="frame")
             self.propagate = gr.Button("Propagate", variant="primary", min_width=120)
             self.find = gr.Button("Find moving objects", min_width=120)
+            self.load = gr.UploadButton("Load a download", file_types=[".zip"], min_width=120, elem_id="load")
             self.cancel = gr.Button("Cancel", variant="stop", min_width=120, visible=False)
 
     def _add_outputs(self, gr: Any) -> None:
@@ -172,7 +176,9 @@ class Widgets:
             self.target = gr.Dropdown(
                 [], label="Object to merge into", container=False, filterable=False, min_width=110
             )
-        self.kind = gr.Dropdown(list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False)
+        self.kind = gr.Dropdown(
+            list(SUPERPIXELS), value=OVERLAY, label="File to download", filterable=False, elem_id="kind"
+        )
         self.keyframes = gr.Radio([], label="Annotated frames", visible=False, elem_id="keyframes")
         self.progress = gr.HTML(visible=False, elem_id="progress")
         self.download = gr.DownloadButton(

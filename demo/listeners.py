@@ -104,13 +104,16 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     connect("rename", widgets.name.blur, lambda marks, values: marks.rename(values[widgets.name]))
 
     # The propagation starts after the earlier edits. It has its own lock, so that clicks do not wait for it.
-    running = [widgets.propagate, widgets.find, widgets.cancel, widgets.progress, widgets.timer]
+    running = [widgets.propagate, widgets.find, widgets.load, widgets.cancel, widgets.progress, widgets.timer]
     sources, video_lock = [widgets.video, widgets.weights], Lock()
-    started = in_order("start_propagation", widgets.propagate.click, page.start_propagation, running)
+    starts = {"": in_order("start_propagation", widgets.propagate.click, page.start_propagation, running)}
     searching = in_order("start_search", widgets.find.click, page.start_propagation, running)
     searched = listen(searching.then, page.find_moving_objects, sources, [], video_lock)
-    added = in_order("add_moving_objects", searched.then, page.add_moving_objects, edited)
-    for suffix, before in ("", started), ("_after_search", added):
+    starts["_after_search"] = in_order("add_moving_objects", searched.then, page.add_objects, edited)
+    loading = in_order("start_loading", widgets.load.upload, page.start_propagation, running)
+    loaded = listen(loading.then, page.load_work, [widgets.video, widgets.load], [], video_lock)
+    starts["_after_loading"] = in_order("add_saved_objects", loaded.then, page.add_objects, edited)
+    for suffix, before in starts.items():
         ended = listen(before.then, page.propagate, sources, [], video_lock, api_name=f"propagate{suffix}")
         outputs = [*running, widgets.revision]
         listen(ended.then, page.finish_propagation, [], outputs, api_name=f"finish_propagation{suffix}")

@@ -58,5 +58,6 @@ def reword_for_page(message: str) -> str:
     """Return a message of the library without backquotes, and with the page's control for holes."""
     message = re.sub(r"(set|give) `extra_missing`( to)? 0(?!\.?\d)", f'check "{HOLES_LABEL}"', message)
     message = message.replace("set `value_range`", "use ssn-superpixels --value_range")  # The page lacks it.
+    message = message.replace("`n_spixels`", "`Superpixels`")
     message = re.sub(r"use --single_shot.*", "add --single_shot to the equivalent command", message)
     return re.sub(r"^`(\w+)` ", r"\1: ", message).replace("`", "")

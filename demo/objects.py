@@ -1,18 +1,15 @@
-"""Translate the clicks and strokes on the demo page into edits of a label map."""
-
-from __future__ import annotations
+"""Translate the clicks and strokes on the demo page into edits of a label map or of a video."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+
+import numpy as np
 
 from demo.clicks import CUT_OUT, DELETE, MERGE, Click, Marks, View
 from demo.settings import Settings
-
-if TYPE_CHECKING:
-    import numpy as np
-
-    from lib.interactive.objects import EditedLabels
-    from lib.superpixels import Superpixels
+from lib.interactive import prepare_clicks
+from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
+from lib.superpixels import Superpixels
+from lib.video.annotation.state import State
 
 Segment = Callable[[Settings, View], "Superpixels"]
 
@@ -24,8 +21,6 @@ def apply_last_click(edited: EditedLabels, clicks: Sequence[Click], segment: Seg
     object thus gets the fine regions of a zoomed view, and a large one stays whole when a detail is
     corrected. A negative click or stroke changes only the object that is being edited.
     """
-    from lib.interactive.objects import find_touched, trace_stroke
-
     click, is_own = clicks[-1], edited.labels == int(clicks[-1].name)
     label = int(click.name) if click.kind == CUT_OUT else click.into
     if click.kind in (DELETE, MERGE):
@@ -43,7 +38,28 @@ def apply_last_click(edited: EditedLabels, clicks: Sequence[Click], segment: Seg
     own = [each for each in clicks if (each.name, each.frame) == (click.name, click.frame) and each.is_plain]
     views = [each.view for each in own if each.kind == CUT_OUT and each.view.has(click.x, click.y)]
     view = max(views, key=lambda each: each.height * each.width, default=click.view)
-    return edited.click(segment(click.settings, view)._clicked_image(), point, label, (view.top, view.left))
+    image = prepare_clicks(segment(click.settings, view).hierarchy)
+    return edited.click(image, point, label, (view.top, view.left))
+
+
+def edit_video(state: State, clicks: Sequence[Click], segment: Segment, seen: State | None) -> State:
+    """Return the state after the last of `Marks.numbered_clicks`, which for found objects is their last one.
+
+    `seen` is the result of that click on older masks, if it was made while a propagation ran.
+    """
+    click, label = clicks[-1], int(clicks[-1].name)
+    if click.found:
+        labels = [int(each.name) for each in clicks if each.found is click.found]
+        return click.found.loaded or state.add_found(dict(zip(labels, click.found.tracks, strict=False)))
+    if click.kind == MERGE and {label, click.into} <= state.objects.keys():
+        return state.merge(label, click.into)
+    if click.kind in (DELETE, MERGE):  # A click on a pixel without data has made no object.
+        return state.remove(label)
+    if seen and label in seen.objects and seen.objects[label].is_manual:
+        mask = seen.labels(click.frame) == label
+        if mask.any():  # The object stays as the visitor saw it.
+            return state.set_mask(click.frame, label, mask)
+    return state.edit_frame(click.frame, apply_last_click(state.open_frame(click.frame), clicks, segment))
 
 
 def cut_out(marks: Marks, shape: Sequence[int], segment: Segment) -> np.ndarray:
@@ -58,10 +74,6 @@ def replay(
     start: tuple[int, EditedLabels] | None = None,
 ) -> EditedLabels:
     """Return the labels of an image after some clicks. `start` holds those after a number of them."""
-    import numpy as np
-
-    from lib.interactive.objects import EditedLabels
-
     n_applied, edited = start or (0, EditedLabels(*np.zeros((2, *shape), np.int16)))
     for idx in range(n_applied, len(clicks)):
         edited = apply_last_click(edited, clicks[: idx + 1], segment)

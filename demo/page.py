@@ -64,7 +64,8 @@ class Page:
             names = list(dict.fromkeys([*marks.names, marks.name]))
             changes[widgets.current] = self.gr.update(choices=names, value=marks.name)
             others = [name for name in marks.names if name != marks.name]
-            changes[widgets.target] = self.gr.update(choices=others, value=others[0] if others else None)
+            chosen = {} if values[widgets.target] in others else {"value": next(iter(others), None)}
+            changes[widgets.target] = self.gr.update(choices=others, **chosen)
         if marks.clicks != before.clicks:
             kinds = list(FORMATS if marks.names else SUPERPIXELS)
             changes[widgets.kind] = self.gr.update(choices=kinds, value=visitor.download_kind)
@@ -107,7 +108,10 @@ class Page:
         self._keep_uploads(visitor, values, marks.file)
         try:
             settings = self._read_settings(values, marks)
-            is_same_count = shown is not None and not shown.is_frame and shown.n_spixels == settings.n_spixels
+            is_same_count = shown is not None and (shown.image, shown.n_spixels) == (
+                settings.image,
+                settings.n_spixels,
+            )
             output = self._read_output(values, marks, settings, keeps_level=is_same_count)
             regions, warnings = self.segment(settings)
             if not is_same_count:
@@ -182,7 +186,8 @@ class Page:
             notes.append(values[widgets.channels])
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
-        return self._show_download(file, "" if objects is None else marks.fingerprint) | {
+        fingerprint = "" if objects is None else marks.fingerprint
+        return self._show_download(file, f"{fingerprint}|{values[widgets.kind]}") | {
             widgets.picture: picture,
             widgets.text: ", ".join([*notes, *marks.names]),
             widgets.command: build_command(settings, marks, output, file.name, typed),

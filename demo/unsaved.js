@@ -1,6 +1,7 @@
 // Let a download wait for the last edit, and ask before the demo page discards objects that were not downloaded.
 () => {
     const QUESTION = "Your objects have not been downloaded. Discard them?";
+    const CUTOUT = "Objects: cut-out PNG"; // It has neither names nor separate objects, so it saves no work.
     const POLL_INTERVAL = 100; // milliseconds
     // The elements that close or replace the open file, by the type of their event.
     const DISCARDING = {
@@ -20,26 +21,29 @@
     let delayedDownload = null;
 
     function hasUnsavedWork() {
-        return !window.connection.isGone && (isMarking() || !downloaded.has(readField("work")));
+        const isRunning = document.querySelector("#progress progress")?.checkVisibility();
+        return !window.connection.isGone && (isRunning || isMarking() || !downloaded.has(readField("work")));
     }
 
     // A typed name is sent when its field loses the focus, which may be by the click on Download.
-    function isDownloadOutdated() {
+    function isDownloadOutdated(offered, kind) {
+        if (kind && kind !== readField("kind")) return true;
         const isRenaming = readField("rename") !== readField("choose");
-        return isMarking() || isRenaming || readField("offered") !== readField("work");
+        return offered && (isMarking() || isRenaming || offered !== readField("work"));
     }
 
     async function handleDownload(event) {
         if (!event.target.closest(".download:enabled")) return;
         clearTimeout(delayedDownload);
-        const offered = readField("offered");
-        if (offered && isDownloadOutdated()) {
+        const [offered, kind] = readField("offered").split("|");
+        if (isDownloadOutdated(offered, kind)) {
             event.preventDefault();
             event.stopImmediatePropagation();
             delayedDownload = setTimeout(() => document.querySelector("button.download").click(), POLL_INTERVAL);
             return;
         }
-        if (await window.connection.report()) downloaded.add(offered); // Otherwise, the download fails too.
+        // Without a connection, the download fails too.
+        if (kind !== CUTOUT && (await window.connection.report())) downloaded.add(offered);
     }
 
     function askFirst(event) {

@@ -23,9 +23,11 @@ class VideoPage(Page):
     def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
         """Apply an edit. If it undoes a click in a video, go to the frame of that click."""
         before, file = visitor.marks.clicks, visitor.marks.file
-        changes = super().edit(visitor, values, edit)
+        changes, video = super().edit(visitor, values, edit), self._find_video(visitor, values)
+        if video and visitor.marks.clicks != before:
+            video.failure = None
         is_undone = before and (visitor.marks.clicks, visitor.marks.file) == (before[:-1], file)
-        if values[self.widgets.video] and is_undone and before[-1].kind in MODES and not before[-1].found:
+        if video and is_undone and before[-1].kind in MODES and not before[-1].found:
             changes[self.widgets.frame] = before[-1].frame
         return changes
 
@@ -52,15 +54,31 @@ class VideoPage(Page):
             return
         settings = shown._replace(weights=self._read_weights(values, FLOW))
         with self._running(video, "search") as report:
-            video.found = video.find_objects(visitor.marks.of(video.upload), settings, self.device, report)
+            found = video.find_objects(visitor.marks.of(video.upload), settings, self.device, report)
+            video.pending = lambda marks: marks.add_objects(found)
 
-    def add_moving_objects(self, visitor: Visitor, values: Values) -> Values:
-        """Add the objects of the last search to the marks."""
+    def load_work(self, visitor: Visitor, values: Values) -> None:
+        """Read an earlier download of the video of a visitor. Another handler adds its objects."""
+        video, upload = self._find_video(visitor, values), values[self.widgets.load]
+        if video is None or visitor.shown is None or upload is None:
+            return
+        with self._running(video, "loading"):
+            click, names = video.load(Path(upload["path"]), visitor.shown)
+            video.pending = lambda marks: marks.load(click, names)
+
+    def add_objects(self, visitor: Visitor, values: Values) -> Values:
+        """Add the found or loaded objects to the marks, and go to a frame that shows the chosen one."""
         video = self._find_video(visitor, values)
-        if video is None:
+        if video is None or video.pending is None:
             return self.gr.skip()
-        found, video.found = video.found, []
-        return self.edit(visitor, values, lambda marks: marks.add_objects(found))
+        edit, video.pending = video.pending, None
+        changes, marks = self.edit(visitor, values, edit), visitor.marks
+        if marks.name in marks.names and visitor.shown:
+            chosen = video.state(marks).objects.get(marks.all_names.index(marks.name) + 1)
+            areas = [each.area for each in chosen.layer] if chosen else []
+            if areas and not areas[int(Path(visitor.shown.image).stem)]:
+                changes[self.widgets.frame] = areas.index(max(areas))
+        return changes
 
     def show_progress(self, visitor: Visitor, values: Values) -> str:
         """Return the progress of a propagation as HTML."""
@@ -150,6 +168,7 @@ class VideoPage(Page):
         return {
             widgets.propagate: self.gr.update(visible=not is_running),
             widgets.find: self.gr.update(visible=not is_running),
+            widgets.load: self.gr.update(visible=not is_running),
             widgets.cancel: self.gr.update(visible=is_running),
             widgets.progress: self.gr.update(value=_WAITING, visible=is_running),
             widgets.timer: self.gr.update(active=is_running),
@@ -170,7 +189,7 @@ class VideoPage(Page):
         settings = self._read_model_settings(values, str(video.frames[frame]), FLOW)
         visitor.shown = settings = settings._replace(is_frame=True, focus=marks.in_frame(frame).focus)
         visitor.typed_paths |= self._typed_paths(values, video.upload, settings.weights)
-        keyframes, result = video.annotation(marks).keyframes, video.find_result(marks)
+        keyframes, result = video.state(marks).keyframes, video.find_result(marks) if marks.names else None
         if result is not None and video.is_propagated(marks, settings.weights):
             text = f"{count_text(len(video.frames), 'mask')} of {', '.join(marks.names)}."
             names = [name if name in marks.names else "" for name in marks.all_names]

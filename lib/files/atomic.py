@@ -6,7 +6,7 @@ import os
 import secrets
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -81,15 +81,6 @@ def check_output_file(parameter: str, path: Path, suffixes: tuple[str, ...]) -> 
     if path.is_dir():
         raise InputError(f"{path} is a folder", parameter=parameter)
     prepare_out_dir(path.parent, parameter=parameter)
-
-
-def check_distinct(inputs: Iterable[tuple[Path, str]], outputs: Iterable[tuple[Path, str]]) -> None:
-    """Raise `InputError` if an output is an input or another output; each has a text that describes it."""
-    users = {real_path(path): user for path, user in inputs}
-    for path, user in outputs:
-        other = users.setdefault(real_path(path), user)
-        if other is not user:
-            raise InputError(f"{user} and {other} are the same file, {path}; choose another name")
 
 
 def prepare_out_dir(out_dir: Path, *, parameter: str = "out_dir") -> None:

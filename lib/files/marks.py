@@ -22,7 +22,7 @@ _MARK = re.compile(rf"{SOFTWARE}( [0-9a-f]{{8}})?".encode())
 # This PNG text holds a checksum, by which the propagated masks that nobody has corrected are recognized.
 # Unlike the other marks, it does not keep a mask from being used as ground truth.
 PROPAGATED = "Propagated"
-PARTIAL = "Partial"  # This text marks a saved keyframe that lacks objects of its frame.
+PARTIAL = "Partial"  # This text marks a keyframe of version 1.23 that lacks objects of its frame.
 KEYFRAME = "Keyframe"  # This one marks any saved keyframe. Another text holds its guessed pixels.
 _GUESSED = "GuessedBits"
 _GUESSED_HEX = "Guessed"  # in version 1.23
@@ -71,13 +71,11 @@ def mark_mask(mask: Image.Image, kind: str) -> PngInfo:
     return info
 
 
-def mark_keyframe(mask: Image.Image, is_guessed: np.ndarray, *, is_partial: bool) -> PngInfo:
+def mark_keyframe(mask: Image.Image, is_guessed: np.ndarray) -> PngInfo:
     """Return the marks of a keyframe, with the pixels (H, W) whose labels come from a propagation."""
     info = mark_mask(mask, KEYFRAME)
     # Pillow rejects a compressed text of more than 1 MiB, so the bits are compressed instead of the text.
     info.add_text(_GUESSED, base64.b64encode(zlib.compress(np.packbits(is_guessed).tobytes())))
-    if is_partial:
-        info.add_text(PARTIAL, _checksum(mask))
     return info
 
 

@@ -70,8 +70,11 @@ class ClickedImage:
 _CLICKED_IMAGES: WeakKeyDictionary[Hierarchy, ClickedImage] = WeakKeyDictionary()
 
 
-def prepare_clicks(hierarchy: Hierarchy) -> ClickedImage:
+def prepare_clicks(hierarchy: Hierarchy | None) -> ClickedImage:
     """Return the image of a hierarchy for interactive segmentation. All levels and objects share it."""
+    if hierarchy is None:
+        advice = "use `fine_factor` above 1 and connected superpixels"
+        raise InputError(f"interactive segmentation needs region merging: {advice}")
     return _CLICKED_IMAGES.setdefault(hierarchy, ClickedImage(hierarchy.graph, hierarchy.image_rgb))
 
 

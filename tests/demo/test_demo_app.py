@@ -20,7 +20,8 @@ from relay import Relay
 from demo.commands import NO_COMMAND, NO_COMMAND_FOR_STROKES
 from demo.notices import HOLES_LABEL
 from helpers import make_quadrants, write_geotiff, write_video
-from lib import FolderDataset, cli
+from lib import cli
+from lib.datasets.folder import FolderDataset
 from scenes import make_two_disks
 from ssn_superpixels import Segmenter, shipped_weights
 

@@ -79,8 +79,8 @@ def edited(*edits):
     return visitor.marks
 
 
-def test_the_state_needs_neither_gradio_nor_torch():
-    program = "import sys, demo_app; sys.exit('gradio' in sys.modules or 'torch' in sys.modules)"
+def test_the_state_does_not_need_gradio():
+    program = "import sys, demo_app; sys.exit('gradio' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=cli.REPO_ROOT).returncode == 0
 
 

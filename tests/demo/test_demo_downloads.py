@@ -28,7 +28,7 @@ from demo.objects import cut_out
 from demo.page import present
 from demo.segmenting import looks_like_a_frame, segment
 from demo.settings import SecondFile, Settings
-from lib import FolderDataset
+from lib.datasets.folder import FolderDataset
 from lib.runtime.errors import InputError
 from lib.superpixels import Superpixels
 from ssn_superpixels import shipped_weights
@@ -130,7 +130,7 @@ def test_the_command_has_the_settings_of_the_objects():
     output = Output(COCO, 50, "boundaries", "red", None, "base")
     typed = {"my cats.png": "a.png", "base": "base"}
     first, both = (build_command(current, Marks(clicks=clicks[:n]), output, "a.json", typed) for n in (1, 2))
-    assert "--nspix 20 --base_model_weights small --click positive:30,30:a --format" in first
+    assert "--nspix 20 --base_model_weights base --click positive:30,30:a --format" in first
     assert both == NO_COMMAND
 
 

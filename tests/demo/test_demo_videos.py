@@ -24,11 +24,11 @@ from demo.segmenting import RecentSuperpixels, segment
 from demo.settings import Settings
 from demo.visitor import Visitor, Visitors
 from helpers import write_video
-from lib.datasets.folder import FolderDataset
 from lib.files.videos import open_video
 from lib.interactive.objects import EditedLabels
 from lib.runtime.errors import InputError
 from lib.video.annotation import source
+from lib.video.annotation.source import VideoSource
 from scenes import make_two_disks
 
 av = pytest.importorskip("av")
@@ -75,7 +75,7 @@ def propagated(tmp_path_factory):
 def test_an_object_can_start_in_any_frame(propagated):
     video, marks, masks = propagated
     assert min(iou(masks[idx] == label, TRUTH[idx] == label) for idx in range(5) for label in (1, 2)) > 0.85
-    assert video.annotation(marks).keyframes == [0, 4]
+    assert video.state(marks).keyframes == [0, 4]
     assert video.is_propagated(marks.rename("cat").new_object(), "fast_flow")
     assert not video.is_propagated(marks, "composite")
 
@@ -89,7 +89,7 @@ def test_a_correction_stays_and_reuses_the_graph(propagated, monkeypatch):
     assert not video.is_propagated(corrected, "fast_flow")
     np.testing.assert_array_equal(propagate(video, corrected)[2], labels)
     np.testing.assert_array_equal(video.labels(corrected.undo(), 2), masks[2])
-    assert video.annotation(corrected.clear()).keyframes == []
+    assert video.state(corrected.clear()).keyframes == []
 
 
 def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
@@ -110,7 +110,7 @@ def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
 
 
 def test_the_search_rejects_a_model_without_motion_before_it_builds_a_graph(tmp_path, monkeypatch):
-    monkeypatch.setattr(source, "LinkedVideo", None)
+    monkeypatch.setattr(VideoSource, "connect", None)
     with pytest.raises(InputError, match="channels of motion"):
         open_clip(tmp_path).find_objects(Marks(), SETTINGS._replace(weights="fast"), "cpu", lambda *_: None)
 
@@ -125,13 +125,13 @@ def test_a_keyframe_keeps_its_earlier_objects(propagated):
 def test_a_negative_click_without_a_mask_is_no_annotation(propagated):
     video, marks, _ = propagated
     first = marks.undo()._replace(name="object 1")
-    assert video.annotation(click(video, first, 3, 3, is_negative=True)).keyframes == [0]
+    assert video.state(click(video, first, 3, 3, is_negative=True)).keyframes == [0]
 
 
 def test_a_click_without_an_effect_creates_no_keyframe(propagated):
     video, marks, _ = propagated
     marks = click(video, marks, 2, 1, is_negative=True)  # The current object is the other disk.
-    assert video.annotation(marks).keyframes == [0, 4]
+    assert video.state(marks).keyframes == [0, 4]
     assert video.is_propagated(marks, "fast_flow")
 
 
@@ -146,13 +146,48 @@ def test_the_download_has_the_current_names(propagated):
             ]
 
 
-@pytest.mark.parametrize("folder", ["keyframes", "masks"])
-def test_training_warns_of_keyframes_that_lack_objects(folder, propagated, tmp_path, caplog):
+def test_keyframes_show_all_objects(propagated):
+    video, marks, masks = propagated
+    np.testing.assert_array_equal(
+        Image.open(video.find_result(marks).folder / "keyframes/00000.png"), masks[0]
+    )
+
+
+def test_a_download_can_be_continued_with_its_names(propagated, tmp_path):
     video, marks, _ = propagated
-    shutil.copytree(video.find_result(marks).folder / folder, tmp_path / "masks")
-    Image.fromarray(FRAMES[0]).save(tmp_path / "00000.jpg")
-    FolderDataset(tmp_path)
-    assert ("partial keyframes" in caplog.text) == (folder == "keyframes")
+    marks = marks.rename("Boeing 747")._replace(name="object 1").delete()
+    masks, later = propagate(video, marks), open_clip(tmp_path)
+    archive = video.archive(video.find_result(marks), ["", "Boeing 747"])
+    before = click(later, Marks(), 1, 3)
+    loaded = before.load(*later.load(archive, SETTINGS))
+    assert (loaded.names, loaded.undo()) == (["Boeing 747"], before)
+    np.testing.assert_array_equal(propagate(later, loaded), masks)
+    added = propagate(later, click(later, loaded.new_object(), 2, 3))
+    assert iou(added == 3, TRUTH == 3) > 0.85
+    np.testing.assert_array_equal(added == 2, masks == 2)
+
+
+def test_the_download_of_another_video_is_rejected(propagated, tmp_path):
+    video, marks, _ = propagated
+    write_video(av, tmp_path / "other.mp4", FRAMES[::-1], shape=WHOLE[2:])
+    other = AnnotatedVideo(str(tmp_path / "other.mp4"), tmp_path, 1, None)
+    with pytest.raises(InputError, match=r"^clip_masks\.zip holds the masks of another video"):
+        other.load(video.archive(video.find_result(marks), marks.names), SETTINGS)
+    with pytest.raises(InputError, match="not a readable download"):
+        other.load(video.frames[0], SETTINGS)
+
+
+def test_undo_after_clear_restores_the_masks(tmp_path):
+    video = open_clip(tmp_path)
+    first = click(video, Marks(), 0, 1)
+    propagate(video, first)
+    marks = click(video, first, 2, 3)
+    masks = propagate(video, marks)
+    with pytest.raises(InputError, match="Click an object"):
+        propagate(video, marks.clear())
+    again = click(video, marks.clear(), 0, 1)
+    propagate(video, again)
+    np.testing.assert_array_equal([video.labels(again.undo().undo(), idx) for idx in range(5)], masks)
 
 
 def test_superpixels_are_drawn_above_the_tint_of_an_object():
@@ -174,7 +209,7 @@ def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypa
     marks = click(video, click(video, first, 2, 3), 2, 2)
     propagate(video, first, lambda *_: seen.append(video.labels(marks, 2)))
     visitors.expire(visitor.last_seen + 25 * 3600)
-    monkeypatch.setattr("demo.annotation.apply_last_click", None)
+    monkeypatch.setattr("demo.objects.apply_last_click", None)
     monkeypatch.setattr(source, "LinkedVideo", Mock(wraps=source.LinkedVideo))
     assert iou(video.labels(marks.undo(), 2) == 1, TRUTH[2] == 3) > 0.85
     np.testing.assert_array_equal(propagate(video, marks)[2], seen[0])

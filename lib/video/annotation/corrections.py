@@ -1,166 +1,186 @@
-"""Propagate the manual objects of a video from their keyframes, and the changes to its found objects."""
+"""Compute the layer of each object from its edits and its found track.
 
-from collections.abc import Iterator, Mapping
+The result never depends on an earlier propagation, which only saves the time for the unchanged objects.
+"""
+
+import math
+from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
-from typing import NamedTuple
+from itertools import takewhile
 
 import numpy as np
+from scipy import ndimage
 
-from lib.runtime.defaults import VOID
-from lib.video.annotation.state import Packed, State, labels_of, pack
+from lib.video.annotation.runs import Runs
+from lib.video.annotation.source import VideoSource
+from lib.video.annotation.state import (
+    CARRIED,
+    DENIED,
+    STATED,
+    Edit,
+    Layer,
+    State,
+    Track,
+    VideoObject,
+    is_stated,
+    keep_stated,
+    unite,
+)
 from lib.video.discovery.objects import StageProgress
-from lib.video.discovery.tracks import Track
-from lib.video.linking import LinkedVideo
-from lib.video.propagation.masks import measure_labels
-from lib.video.regions import FrameRegions
 
 _MAX_GROWTH = 2  # A change that has grown by this factor has spread beyond its part, and is given up.
-_WHOLE = 0.9  # A change of this fraction of an object applies to all of it.
+_WHOLE = 0.9  # A removal of this fraction of an object applies to all of it.
+_MAX_GAP = 1 / 4  # widths of a removed object; fragments within this distance are removed with it
+_SEAM = 5  # pixels; two masks of one boundary differ by less, so a thinner remainder is not a part
 
 
-class Change(NamedTuple):
-    """Regions that the user has given another label, followed through a shot."""
-
-    track: Track
-    old: int
-    new: int
-    is_whole: bool  # True if it affects a whole object
+def propagate_edits(state: State, source: VideoSource, progress: StageProgress) -> State:
+    """Return the state in which all edits have reached the other frames."""
+    objects = {label: _propagate(each, source, progress) for label, each in state.objects.items()}
+    return replace(state, objects=objects, histories={})
 
 
-def propagate_edits(state: State, graph: LinkedVideo, progress: StageProgress) -> State:
-    """Return the state with the masks of all frames. Manual objects lie above the found ones."""
-    state = _complete_keyframes(_propagate_changes(state, graph, progress), graph, progress)
-    shown = list(state.guesses)
-    if state.keyframes:
-        masks, guessed = _unpack_keyframes(state.keyframes)
-        corrected = () if state.is_partial else masks.keys()
-        results = graph.iter_masks(
-            masks, VOID, partial=state.is_partial, corrected=corrected, guessed=guessed
-        )
-        for idx, (_, mask) in enumerate(progress("propagating", results, len(shown))):
-            shown[idx] = pack(np.where(mask > 0, mask, shown[idx].unpack()))
-    edits = {}
-    for idx, frame in state.edits.items():  # Only an object that the user has not seen there may be added.
-        seen = frame.mask.unpack()
-        shown[idx] = pack(np.where(seen > 0, seen, shown[idx].unpack()))
-        edits[idx] = frame._replace(expected=frame.expected | labels_of(seen))
-    return replace(state, shown=tuple(shown), edits=edits, histories={}, is_propagated=True)
+def search_objects(
+    state: State, source: VideoSource, max_objects: int | None, progress: StageProgress
+) -> list[list[Runs]]:
+    """Return the binary masks in all frames of each moving object that the existing ones do not cover."""
+    n_objects, results = source.find_objects(max_objects, progress)
+    masks, covered = [], np.zeros(n_objects + 1)
+    for idx, labels in enumerate(progress("adding the objects", results, state.shape[0])):
+        masks.append(Runs.encode(labels))
+        covered += np.bincount(labels[state.labels(idx) > 0], minlength=n_objects + 1)
+    tracks = {label: [mask.select(label, 1) for mask in masks] for label in range(1, n_objects + 1)}
+    return [track for label, track in tracks.items() if 2 * covered[label] < sum(each.area for each in track)]
 
 
-def _complete_keyframes(state: State, graph: LinkedVideo, progress: StageProgress) -> State:
-    """Return the state with the keyframes of its manual objects.
+def _propagate(own: VideoObject, source: VideoSource, progress: StageProgress) -> VideoObject:
+    if own.is_propagated:
+        return own
+    own = replace(own, parts=tuple(_propagate(part, source, progress) for part in own.parts))
+    layer = unite(own.parts) if own.parts else own.found
+    if own.is_manual and own.edits:
+        layer = _carry_keyframes(own, layer, source, progress)
+    else:
+        for edit in own.edits:
+            layer = _correct_track(layer, edit, source, progress)
+    return replace(own, layer=layer, is_propagated=True)
 
-    They are partial, so that an object can start in any frame. However, a partial mask cannot state that an
-    object is absent. If one was erased, a first propagation therefore completes all keyframes.
+
+def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progress: StageProgress) -> Layer:
+    """Return the layer of a manual object. Each frame gets the rank of the nearest keyframe that shows it."""
+    keyframes = {idx: merged[idx].decode() for part in own.parts for idx in part.keyframes}
+    for edit in own.edits:
+        ranks = edit.ranks.decode()
+        keyframes[edit.frame] = keep_stated(keyframes.get(edit.frame, ranks), ranks)
+    layer = len(own.layer) * [Runs.encode(np.zeros(own.layer[0].shape, bool))]
+    if numbers := {idx: ranks.max() % CARRIED for idx, ranks in keyframes.items() if ranks.max() > 0}:
+        masks = {idx: (ranks > 0).astype(np.uint8) for idx, ranks in keyframes.items()}
+        for edit in {edit.frame: edit for edit in own.edits}.values():
+            masks[edit.frame][edit.others.decode() > 0] = 2
+        guessed = {idx: ~is_stated(ranks) for idx, ranks in keyframes.items()}
+        carried = progress("propagating", source.propagate(masks, guessed, progress), len(layer))
+        for idx, mask in enumerate(carried):
+            nearest = min(sorted(numbers), key=lambda key: abs(key - idx))
+            layer[idx] = Runs.encode(mask).select(1, CARRIED + numbers[nearest])
+    return tuple(Runs.encode(keyframes[idx]) if idx in keyframes else each for idx, each in enumerate(layer))
+
+
+def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: StageProgress) -> Layer:
+    """Return the layer of a found object after an edit. Only the parts that the edit names are followed."""
+    before, stated, result = layer[edit.frame].decode(), edit.ranks.decode(), list(layer)
+    was_own, is_given, rank = before > 0, stated >= STATED, CARRIED + edit.number
+
+    def follow(part: np.ndarray, whole: np.ndarray) -> Track:
+        key = Runs.encode(part), Runs.encode(whole & ~part)
+        if part.any() and key not in edit.tracks:
+            masks = source.follow(edit.frame, part, whole & ~part, progress)
+            edit.tracks[key] = {idx: Runs.encode(mask) for idx, mask in masks if mask.any()} | {
+                edit.frame: key[0]
+            }
+        return edit.tracks.get(key, {})
+
+    def change(idx: int, mask: np.ndarray, new: int) -> None:
+        ranks = result[idx].decode()
+        result[idx] = Runs.encode(np.where(mask & ~is_stated(ranks), new, ranks))
+
+    removed = was_own & (stated == DENIED)
+    is_whole = bool(removed.sum() > _WHOLE * was_own.sum())
+    for idx, mask in _limit_removal(follow(removed, was_own), edit.frame, layer, is_whole=is_whole):
+        change(idx, mask, 0)
+    for idx, mask in _limit_addition(follow(is_given & ~was_own, stated > 0), edit.frame, layer):
+        change(idx, _add_seams(mask, result[idx].decode() <= 0), rank)
+    # These pixels were in the layer already, but another object may have hidden them.
+    for idx, mask in _limit_addition(follow(is_given & was_own, was_own), edit.frame, layer):
+        change(idx, mask & (result[idx].decode() > 0), rank)
+    result[edit.frame] = Runs.encode(np.where(is_stated(stated), stated, before))
+    return tuple(result)
+
+
+def _limit_addition(track: Track, start: int, layer: Layer) -> Iterator[tuple[int, np.ndarray]]:
+    """Yield the masks of an added part, until it spreads or meets an opposite edit."""
+    for frames in _split_sides(start, layer):
+        reached: list[int] = []
+        for idx in filter(track.__contains__, frames):
+            if _covers(layer[idx].decode() == DENIED, track[idx]):
+                reached = _keep_nearer(reached, start, idx)
+                break
+            if track[idx].area > _MAX_GROWTH * track[start].area:
+                break
+            reached.append(idx)
+        yield from ((idx, track[idx].decode() > 0) for idx in reached)
+
+
+def _limit_removal(
+    track: Track, start: int, layer: Layer, *, is_whole: bool
+) -> Iterator[tuple[int, np.ndarray]]:
+    """Yield the masks of a removed part, until it is lost, spreads or meets an opposite edit.
+
+    Whatever resembles it after that is another thing. If it `is_whole`, it may approach and grow for as long
+    as it makes up most of its object, and it ends where the object does.
     """
-    keyframes, present, erased = {}, {}, {}
-    for idx, frame in sorted(state.edits.items()):
-        mask = frame.mask.unpack() * np.isin(frame.mask.unpack(), state.manual)
-        present[idx], erased[idx] = labels_of(mask), frame.expected - state.found - labels_of(mask)
-        if present[idx] or erased[idx]:
-            keyframes[idx] = pack(mask), frame.is_guessed
-    if not any(present.values()):
-        keyframes = {}
-    if not (keyframes and any(erased.values())):
-        return replace(state, keyframes=keyframes, is_partial=True)
-
-    masks, guessed = _unpack_keyframes(keyframes)
-    results = graph.iter_masks(
-        {k: masks[k] for k in masks if present[k]}, VOID, partial=True, guessed=guessed
-    )
-    n_needed = max(masks) + 1
-    for idx, (_, mask) in enumerate(
-        progress("completing the keyframes", islice(results, n_needed), n_needed)
-    ):
-        if idx in masks:
-            is_added = (mask > 0) & (masks[idx] == 0) & ~np.isin(mask, _find_absent(present, erased, idx))
-            keyframes[idx] = pack(np.where(is_added, mask, masks[idx])), pack(guessed[idx] | is_added)
-    return replace(state, keyframes=keyframes, is_partial=False)
+    for frames in _split_sides(start, layer):
+        reached: list[int] = []
+        last_whole = start
+        for idx in takewhile(track.__contains__, frames):
+            ranks, mask = layer[idx].decode(), track[idx].decode() > 0
+            if _covers(ranks >= STATED, track[idx]):
+                reached = _keep_nearer(reached, start, idx)
+                break
+            if track[idx].area > _MAX_GROWTH * track[last_whole].area or (
+                is_whole and ranks[mask].max() <= 0
+            ):
+                break
+            if is_whole and abs(idx - last_whole) == 1 and _covers(mask, layer[idx]):
+                last_whole = idx
+            reached.append(idx)
+        for idx in reached:
+            complete = _add_fragments if abs(idx - start) <= abs(last_whole - start) else _add_seams
+            yield idx, complete(track[idx].decode() > 0, layer[idx].decode() > 0)
 
 
-def _unpack_keyframes(
-    keyframes: Mapping[int, tuple[Packed, Packed]],
-) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
-    masks = {idx: mask.unpack() for idx, (mask, _) in keyframes.items()}
-    return masks, {idx: is_guessed.unpack() > 0 for idx, (_, is_guessed) in keyframes.items()}
+def _split_sides(start: int, layer: Layer) -> tuple[range, range]:
+    """Return the earlier and the later frames, the nearest ones first."""
+    return range(start - 1, -1, -1), range(start + 1, len(layer))
 
 
-def _find_absent(
-    present: Mapping[int, frozenset[int]], erased: Mapping[int, frozenset[int]], idx: int
-) -> list[int]:
-    """Return the labels that are erased in their nearest annotations on both sides of a frame."""
-    absent = []
-    for label in frozenset[int]().union(*erased.values()):
-        annotated = [key for key in present if label in present[key] | erased[key]]
-        before, after = [key for key in annotated if key <= idx], [key for key in annotated if key >= idx]
-        if all(label in erased[key] for key in before[-1:] + after[:1]):
-            absent.append(label)
-    return absent
+def _keep_nearer(frames: list[int], start: int, opposite: int) -> list[int]:
+    """Return the frames in which an edit holds, because it is at least as near as an opposite one."""
+    return [idx for idx in frames if abs(idx - start) <= abs(idx - opposite)]
 
 
-def _propagate_changes(state: State, graph: LinkedVideo, progress: StageProgress) -> State:
-    """Return the state in which the guesses of the other frames follow the edits of the found objects."""
-    guesses, changes = list(state.guesses), list[Change]()
-    edited = [idx for idx in state.histories if idx in state.edits and state.found]
-    for idx in progress("following the changes", edited, len(edited)):
-        before, seen = guesses[idx].unpack(), state.shown[idx].unpack()
-        after = np.where(np.isin(seen, state.manual), before, seen)
-        changes += _follow_changes(state, graph, idx, before, after)
-        guesses[idx] = pack(after)
-    n_needed = max((max(each.track) + 1 for each in changes), default=0)
-    pictures = progress("applying the changes", islice(graph.read_pictures(), n_needed), n_needed)
-    for idx, (picture, frame) in enumerate(zip(pictures, graph.frames, strict=False)):
-        if idx in state.edits or not any(idx in each.track for each in changes):
-            continue
-        mask = guesses[idx].unpack()
-        before = measure_labels(frame, mask, state.highest_label + 1).argmax(axis=1)
-        after = before.copy()
-        for track, old, new, is_whole in changes:
-            if idx in track:
-                is_old = after == old
-                if is_whole and is_old.any() and frame.average(track[idx], is_old) > 1 / 2:
-                    after[is_old], mask = new, np.where(mask == old, new, mask)
-                after[track[idx] & (is_old | (after == 0))] = new
-        # The pixels change only where the regions do, so that all other boundaries stay exactly as they are.
-        before, after = (frame.upsample(each.take(frame.graph.leaves), picture) for each in (before, after))
-        guesses[idx] = pack(np.where(before == after, mask, after))
-    return replace(state, guesses=tuple(guesses))
+def _covers(mask: np.ndarray, part: Runs) -> bool:
+    return bool(mask.take(part.find_positive()[0]).mean() > 1 / 2)
 
 
-def _follow_changes(
-    state: State, graph: LinkedVideo, idx: int, before: np.ndarray, after: np.ndarray
-) -> Iterator[Change]:
-    """Yield each change between two masks of a frame, followed through its shot."""
-    frame, is_changed = graph.frames[idx], before != after
-    for old, new in np.unique([before[is_changed], after[is_changed]], axis=1).T.tolist():
-        is_own = (before == old) & (after == new)
-        changed = _to_regions(frame, is_own)
-        if not changed.any():  # A change within a region cannot be followed.
-            continue
-        context = _to_regions(frame, np.isin(after, list({old, new} - {0})) & ~is_own) & ~changed
-        track = graph.follow_change(idx, changed, context if context.any() else None)
-        is_whole = bool(old and is_own.sum() > _WHOLE * np.sum(before == old))
-        limit = _MAX_GROWTH * frame.graph.sizes @ changed if not is_whole else np.inf
-        first, last = 0.0, np.inf
-        for other, mask in track.items():
-            end: float = other
-            if other != idx and _is_contradicted(state, graph.frames[other], other, mask, new):
-                end = (idx + other) / 2  # The nearer of the two edits holds.
-            elif graph.frames[other].graph.sizes @ mask <= limit:
-                continue
-            first, last = (max(first, end), last) if other < idx else (first, min(last, end))
-        yield Change({key: mask for key, mask in track.items() if first <= key <= last}, old, new, is_whole)
+def _add_seams(mask: np.ndarray, area: np.ndarray) -> np.ndarray:
+    """Return a mask with the thin remainders that it leaves of an area."""
+    rest = area & ~mask
+    is_thick = ndimage.maximum_filter(ndimage.minimum_filter(rest, _SEAM), _SEAM)
+    return mask | (rest & ~is_thick & ndimage.maximum_filter(mask, _SEAM))
 
 
-def _is_contradicted(state: State, frame: FrameRegions, idx: int, mask: np.ndarray, label: int) -> bool:
-    """Return True if the user has given most regions of a mask (R,) another label in a frame."""
-    if idx not in state.edits:
-        return False
-    edited = state.edits[idx]
-    is_other = (edited.is_changed.unpack() > 0) & (edited.mask.unpack() != label)
-    return bool(frame.average(_to_regions(frame, is_other), mask) > 1 / 2)
-
-
-def _to_regions(frame: FrameRegions, mask: np.ndarray) -> np.ndarray:
-    return measure_labels(frame, mask.astype(np.int8), 2).toarray()[:, 1] > 1 / 2
+def _add_fragments(mask: np.ndarray, area: np.ndarray) -> np.ndarray:
+    """Return a mask with the clusters of an area that it mostly covers."""
+    clusters, _ = ndimage.label(ndimage.maximum_filter(area, math.ceil(_MAX_GAP * math.sqrt(mask.sum()))))
+    sizes, covered = np.bincount(clusters[area]), np.bincount(clusters[area], mask[area])
+    return mask | (area & np.isin(clusters, np.flatnonzero(2 * covered > sizes)))

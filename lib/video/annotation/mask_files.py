@@ -3,20 +3,24 @@
 import logging
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
+
+from tqdm import tqdm
 
 from lib.datasets.constraints import find_corrections, find_frame_labels
 from lib.datasets.folder import without_placeholders
-from lib.files.atomic import own_folder
+from lib.files.atomic import own_folder, prepare_out_dir
 from lib.files.marks import KEYFRAME, PARTIAL, has_mark, read_guessed
 from lib.files.pairing.sequences import name_frames
 from lib.files.videos import open_video
 from lib.optflow.settings import FrameGap
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import count_text
-from lib.runtime.notices import RESULT
+from lib.runtime.notices import RESULT, hides_progress
 from lib.runtime.signals import preparing_run
 from lib.segmenter import Segmenter
-from lib.video.annotation.mask_folder import MaskFolder, choose_format
+from lib.video.annotation.mask_folder import MaskFolder
+from lib.video.annotation.video_annotation import VideoAnnotation
 from lib.video.discovery.motion import check_motion_channels
 from lib.video.frames import FrameFiles
 from lib.video.linking import LinkedVideo, default_flow, show_progress
@@ -57,10 +61,13 @@ def propagate_masks(
         annotations = [each.file for parts in labels.values() for each in parts]
         drawn = without_placeholders(frames, {frames[idx]: own for idx, own in labels.items()}, shape)
         labels = {idx: own for idx, own in labels.items() if frames[idx] in drawn} or labels
+        # A saved keyframe states whether it shows all objects. The keyframes that were saved with it agree.
+        is_saved = {idx: has_mark(own[0].file, KEYFRAME) for idx, own in labels.items()}
         complete = set(edited)
-        if not partial and any(has_mark(file, PARTIAL) for file in annotations):
-            # The mark holds for the keyframes that were saved with it, and not for other masks.
-            complete |= {idx for idx, own in labels.items() if not has_mark(own[0].file, KEYFRAME)}
+        if not any(has_mark(file, PARTIAL) for file in annotations):
+            complete |= {idx for idx in labels if is_saved[idx]}
+        elif not partial:
+            complete |= {idx for idx in labels if not is_saved[idx]}
             partial = True
         keyframes = read_keyframes(
             labels,
@@ -97,33 +104,24 @@ def propagate_masks(
 
 
 def write_moving_objects(
-    segmenter: Segmenter,
-    path: Path,
-    out_dir: Path,
-    max_objects: int | None,
-    *,
-    single_shot: bool = False,
-    propagation_weights: Path | None = None,
-    frame_gap: FrameGap | None = None,
+    segmenter: Segmenter, path: Path, out_dir: Path, max_objects: int | None, **options: Any
 ) -> list[Path]:
-    """Write the outputs of `propagate_masks` for `VideoGraph.moving_objects`, and return the mask files."""
-    flow = default_flow(segmenter, frame_gap)
+    """Write the outputs of `propagate_masks` for `VideoAnnotation.add_moving_objects`; return the masks."""
     check_motion_channels(segmenter.model.n_motion_features)
     with preparing_run():
-        video, propagator = open_video(path), load_propagator(propagation_weights)
-        frames = video.files or name_frames(path, len(video))
-        folder = MaskFolder(out_dir, video)
+        video = open_video(path)
+        annotation, folder = VideoAnnotation(segmenter, video, **options), MaskFolder(out_dir, video)
+        prepare_out_dir(out_dir)
+    with tqdm(disable=hides_progress()) as bar:
 
-    with own_folder(out_dir):
-        graph = LinkedVideo(
-            segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
-        )
-        objects = graph.find_objects(max_objects, show_progress)
-        for label, each in enumerate(objects, 1):
-            first, last, key = (frames[idx].stem for idx in (min(each.track), max(each.track), each.key_idx))
-            logger.info("object %d: frames %s to %s, found in frame %s", label, first, last, key)
-        results = show_progress("writing the masks", graph.iter_objects(objects), len(video))
-        folder.write(results, choose_format(len(objects)))
-    counts = f"{count_text(len(video), 'frame')}, {count_text(len(objects), 'moving object')}"
+        def show(stage: str, n_finished: int, n_steps: int) -> None:
+            if n_finished == 1:
+                bar.set_description(stage, refresh=False)
+                bar.reset(n_steps)
+            bar.update()
+
+        n_objects = len(annotation.add_moving_objects(max_objects, progress=show))
+        annotation.save(out_dir, progress=show)
+    counts = f"{count_text(len(video), 'frame')}, {count_text(n_objects, 'moving object')}"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, out_dir / "masks", folder.overlay)
     return folder.masks

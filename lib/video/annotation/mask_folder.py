@@ -1,7 +1,7 @@
 """The folder with the results of one video: its masks, keyframes, overlay and table."""
 
 import json
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,7 +14,7 @@ from PIL.PngImagePlugin import PngInfo
 from lib.files.atomic import name_failed_write
 from lib.files.ground_truth.label_maps import VOC_VOID
 from lib.files.marks import KEYFRAME, PROPAGATED, has_mark, is_propagated, mark_keyframe, mark_mask
-from lib.files.own_files import is_unedited_table
+from lib.files.own_files import is_unedited, is_unedited_table
 from lib.files.pairing.listing import list_visible
 from lib.files.pairing.sequences import name_frames
 from lib.files.protection import Output, Stage, check_outputs, is_any_file, replace_together
@@ -30,6 +30,8 @@ from lib.runtime.threads import count_threads, worker_threads
 from lib.video.propagation.keyframe_files import AnnotatedFrames
 
 RECORD = "video.json"  # describes the video that the folder belongs to
+EDITS = "annotation.json"  # holds what `VideoAnnotation.load` cannot read from the masks
+_VERSION = 1  # of the format of both files
 
 # A video is recognized by thumbnails of some frames, because decoders differ in their last bits.
 _N_THUMBNAILS, _THUMBNAIL_SIZE = 8, (16, 16)
@@ -42,47 +44,42 @@ class Keyframe(NamedTuple):
 
     mask: np.ndarray  # (H, W)
     is_guessed: np.ndarray  # (H, W), bool: the label comes from a propagation
-    is_partial: bool  # True if the mask lacks objects of its frame
 
 
 class MaskFolder:
     """The results of a video in a folder. Create it before any work, because it checks the outputs.
 
-    `inputs` are the other files that the run reads. Keyframes hold manual work, so each existing one must
-    be an input, or `is_known` must accept the index of its frame and its mask (H, W).
+    `inputs` are the other files that the run reads. Keyframes and edits are manual work, so they are
+    replaced only if the caller `continues` that work.
 
     Raises `InputError` if the folder belongs to another video, or if a file in it must not be replaced.
     """
 
     def __init__(
-        self,
-        folder: Path,
-        video: Video,
-        inputs: Collection[Path] = (),
-        is_known: Callable[[int, np.ndarray], bool] = lambda idx, mask: False,
+        self, folder: Path, video: Video, inputs: Collection[Path] = (), *, continues: bool = False
     ) -> None:
         need("av", NEEDS_AV)
         self.folder, self.video = folder, video
         self.masks = name_masks(folder / "masks", video)
         self.overlay, self.table = folder / "overlay.mp4", folder / "objects.csv"
 
-        def is_own_keyframe(idx: int, file: Path) -> bool:
-            return has_mark(file, KEYFRAME) and is_known(idx, np.asarray(Image.open(file)))
-
         read = {file.resolve() for file in inputs}
         self._keyframes = {
-            idx: Output(file, "out_dir", partial(is_own_keyframe, idx))
+            idx: Output(file, "out_dir", lambda file: continues and has_mark(file, KEYFRAME))
             for idx, file in enumerate(name_masks(folder / "keyframes", video))
             if file.resolve() not in read
         }
+        self._edits = Output(folder / EDITS, "out_dir", lambda file: continues and is_unedited(file))
         self._outputs = [
             *(Output(file, "out_dir", is_propagated) for file in self.masks),
             *self._keyframes.values(),
+            self._edits,
             Output(self.overlay, "out_dir"),
             Output(self.table, "out_dir", partial(is_unedited_table, first_column="frame")),
-            Output(folder / RECORD, "out_dir", is_any_file),  # `check_video` reads it.
+            Output(folder / RECORD, "out_dir", is_any_file),  # `is_same_video` reads it.
         ]
-        check_video(folder, video)
+        if not is_same_video(folder, video):
+            raise InputError(f"{folder} holds the masks of another video; choose another `out_dir`")
         check_outputs(self._outputs, [*filter(None, [video.path]), *video.files, *inputs])
 
     def write(
@@ -90,21 +87,26 @@ class MaskFolder:
         results: Iterable[tuple[np.ndarray, np.ndarray]],
         stored: AnnotatedFrames,
         keyframes: Iterable[tuple[int, Keyframe]] = (),
+        *,
+        edits: Mapping[str, Any] | None = None,
+        options: Mapping[str, Any] | None = None,
     ) -> None:
         """Replace all earlier results, or none if this raises. Only a few frames are in memory at a time.
 
         `results` yields each frame (H, W, 3) with its mask (H, W), which is saved in the format `stored`.
+        `edits` is the content of `EDITS`, and the record keeps the `options` with which the masks were made.
         """
         stale = dict(self._keyframes)
         with replace_together(self._outputs) as stage:
             for idx, keyframe in keyframes:
                 image = stored.to_image(keyframe.mask)
-                marks = mark_keyframe(image, keyframe.is_guessed, is_partial=keyframe.is_partial)
+                marks = mark_keyframe(image, keyframe.is_guessed)
                 _write_png(image, marks, stale.pop(idx).path, stage)
             record = self._write_frames(results, stored, stage)
-            with stage(self.folder / RECORD) as to:
-                to.write_text(json.dumps(record, indent=2), encoding="utf-8")
-        for output in stale.values():
+            _write_json(record | {"options": options or {}}, self.folder / RECORD, stage)
+            if edits is not None:
+                _write_json(edits, self._edits.path, stage)
+        for output in [*stale.values(), self._edits] if edits is None else stale.values():
             if not output.is_protected:
                 output.path.unlink(missing_ok=True)
 
@@ -150,27 +152,33 @@ def name_masks(folder: Path, video: Video) -> list[Path]:
     return [folder / f"{frame.stem}.png" for frame in video.files or name_frames(Path("video"), len(video))]
 
 
-def check_video(folder: Path, video: Video) -> None:
-    """Raise `InputError` if a folder holds the results of another video."""
+def read_json(file: Path) -> dict[str, Any]:
+    """Return the content of `RECORD` or `EDITS`. Raises `InputError` if a later release has written it."""
+    with named_errors(file, "record of a video"):
+        content = json.loads(file.read_bytes())
+        if content["version"] > _VERSION:
+            raise InputError(f"has the format version {content['version']}; upgrade this program to open it")
+    return content
+
+
+def is_same_video(folder: Path, video: Video) -> bool:
+    """Return False if a folder holds the results of another video."""
     masks = name_masks(folder / "masks", video)
     names, found = {file.name for file in masks}, list_visible(folder / "masks", "*.png")
     found = [*found, *list_visible(folder / "keyframes", "*.png")]
     if not found and not (folder / RECORD).exists():
-        return
+        return True
     others = (file for file in found if file.name not in names)
     if any(is_propagated(file) or has_mark(file, KEYFRAME) for file in others):
-        is_same = False
-    elif (folder / RECORD).exists():
-        is_same = _fits_record(folder / RECORD, video) or not found
-    else:
-        is_same = _fits_results(masks, folder / "overlay.mp4", video)
-    if not is_same:
-        raise InputError(f"{folder} holds the masks of another video; choose another `out_dir`")
+        return False
+    if (folder / RECORD).exists():
+        return _fits_record(folder / RECORD, video) or not (found or (folder / EDITS).exists())
+    return _fits_results(masks, folder / "overlay.mp4", video)
 
 
 def _fits_record(file: Path, video: Video) -> bool:
     with named_errors(file, "record of a video"):
-        record = json.loads(file.read_bytes())
+        record = read_json(file)
         shape, thumbnails = record["shape"], [bytes.fromhex(each) for each in record["thumbnails"]]
     if shape != [len(video), *next(video.read_raw()).shape]:
         return False
@@ -195,7 +203,7 @@ def _fits_results(masks: list[Path], overlay: Path, video: Video) -> bool:
     for idx, (frame, drawn) in enumerate(zip(video.read(), shown.read(), strict=True)):
         if idx in sampled and idx in own:
             inside = np.s_[: drawn.shape[0], : drawn.shape[1]]  # An odd side has lost a pixel.
-            is_object = np.atleast_3d(Image.open(own[idx]))[inside].any(axis=2, keepdims=True)
+            is_object = np.atleast_3d(np.asarray(Image.open(own[idx])))[inside].any(axis=2, keepdims=True)
             expected = np.where(is_object, drawn, frame[inside])
             if _difference(_to_thumbnail(expected), _to_thumbnail(drawn)) > _MAX_OVERLAY_DIFFERENCE:
                 return False
@@ -217,3 +225,8 @@ def _difference(first: np.ndarray, second: np.ndarray) -> int:
 def _write_png(image: Image.Image, marks: PngInfo, file: Path, stage: Stage) -> None:
     with stage(file) as to:
         image.save(to, "PNG", pnginfo=marks)
+
+
+def _write_json(content: Mapping[str, Any], file: Path, stage: Stage) -> None:
+    with stage(file) as to:
+        to.write_text(json.dumps({"version": _VERSION, **content}, indent=1), encoding="utf-8")

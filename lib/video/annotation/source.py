@@ -32,10 +32,10 @@ class VideoSource:
         propagator: Propagator | None = None,
         *,
         single_shot: bool = False,
-        frame_gap: FrameGap = "auto",
+        frame_gap: FrameGap | None = None,
     ) -> None:
         self.segmenter, self.video, self._propagator = segmenter, video, propagator
-        self._flow = default_flow(segmenter, None)._replace(single_shot=single_shot)
+        self._flow = default_flow(segmenter, frame_gap)._replace(single_shot=single_shot)
         self._graph: LinkedVideo | None = None
         self._latest: tuple[tuple[int, int], Superpixels] | None = None
 

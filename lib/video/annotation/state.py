@@ -1,160 +1,200 @@
-"""The masks of a video after some edits. An edit returns a new state, which shares the unchanged frames.
+"""The objects of a video and their edits. An edit returns a new state, which shares all that it leaves.
 
-An object is either *manual*, and is propagated from the edited frames, or it was *found* by the search. The
-masks of the found objects are kept as a guess, and only the changes to them are propagated.
+Each object has a layer of its own, which depends only on its edits and on its found track. An edit therefore
+cannot change the layer of another object. Layers may overlap, and hold a rank for each pixel. The object with
+the highest rank is shown.
 """
 
-import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, Self
+from typing import Self
 
 import numpy as np
 
 from lib.interactive.objects import EditedLabels, LabelClick
+from lib.video.annotation.runs import Runs
 
 MAX_LABEL = 2**16 - 1
 
+# A pixel of a layer has one of these ranks, or 0 if it is not a part of the object. The number of its edit is
+# added to `CARRIED` and `STATED`, so that a later edit wins. It is subtracted from `CARRIED` for a search, so
+# that found objects lie below all earlier and later ones.
+DENIED = -1  # The user has stated that the pixel is not a part of the object.
+CARRIED = 100_000_000  # The pixel comes from the edit of another frame.
+STATED = 2 * CARRIED  # The user has given the pixel to the object.
 
-class Packed(NamedTuple):
-    """A compressed label map."""
-
-    data: bytes
-    shape: tuple[int, ...]
-
-    def unpack(self) -> np.ndarray:
-        """Return the label map, (H, W) uint16, which is read-only."""
-        return np.frombuffer(zlib.decompress(self.data), np.uint16).reshape(self.shape)
-
-
-class EditedFrame(NamedTuple):
-    """A frame as the user saw it after the last edit."""
-
-    mask: Packed
-    is_changed: Packed  # by any edit
-    is_guessed: Packed  # The label comes from a propagation of the manual objects.
-    expected: frozenset[int]  # If the mask lacks one of these labels, the user has erased its object.
+Layer = tuple[Runs, ...]  # the ranks in each frame
+Track = dict[int, Runs]  # the mask of a part in the frames that show it
 
 
-@dataclass(frozen=True)
-class State:
-    """The objects and the masks of a video."""
+@dataclass(frozen=True, eq=False)
+class Edit:
+    """A statement about one object in one frame."""
 
-    shown: Sequence[Packed]  # the labels of each frame
-    guesses: Sequence[Packed]  # the same for the found objects alone, as of the last propagation
-    objects: frozenset[int] = frozenset()
-    found: frozenset[int] = frozenset()
-    highest_label: int = 0  # also of removed objects, so that no found object takes their labels
-    edits: Mapping[int, EditedFrame] = field(default_factory=dict)
-    # For each frame that was edited since the last propagation: its clicks, and the labels before them.
-    histories: Mapping[int, tuple[Packed, tuple[LabelClick, ...]]] = field(default_factory=dict)
+    frame: int
+    number: int
+    ranks: Runs  # the object as the user saw it afterwards; only some of its pixels may be stated
+    others: Runs  # the mask of the other objects, which keeps a manual object from spreading to them
+    # The parts of this edit that have been followed, by their masks and their contexts.
+    tracks: dict[tuple[Runs, Runs], Track] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, eq=False)
+class VideoObject:
+    """An object, which starts from a found track, from the objects that were merged, or from nothing."""
+
+    layer: Layer  # as of the last propagation, with the later edits in their own frames
+    found: Layer = ()
+    parts: tuple["VideoObject", ...] = ()
+    edits: tuple[Edit, ...] = ()
     is_propagated: bool = True
-    # The mask and the guessed pixels of each keyframe of the last propagation, and whether they were partial.
-    keyframes: Mapping[int, tuple[Packed, Packed]] = field(default_factory=dict)
-    is_partial: bool = True
-
-    @classmethod
-    def blank(cls, n_frames: int, shape: tuple[int, int]) -> Self:
-        """Return the state of a video without objects."""
-        masks = n_frames * (pack(np.zeros(shape)),)
-        return cls(masks, masks)
 
     @property
-    def manual(self) -> list[int]:
-        """The labels of the manual objects."""
-        return sorted(self.objects - self.found)
+    def is_manual(self) -> bool:
+        """True if no part of the object was found."""
+        return not self.found and all(part.is_manual for part in self.parts)
+
+    @property
+    def keyframes(self) -> set[int]:
+        """The frames in which the object or one of its parts was edited."""
+        return {edit.frame for edit in self.edits}.union(*(part.keyframes for part in self.parts))
+
+    def edit(self, idx: int, number: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray) -> Self:
+        """Return the object with a mask (H, W) in a frame, of which the user has stated the named pixels."""
+        ranks = np.select([is_named & mask, is_named, mask], [STATED + number, DENIED, CARRIED + number])
+        layer = list(self.layer)
+        before = layer[idx].decode()
+        layer[idx] = Runs.encode(
+            keep_stated(before, ranks) if self.is_manual else np.where(is_named, ranks, before)
+        )
+        edits = list(self.edits)
+        if is_named.all():
+            edits = [edit for edit in edits if edit.frame != idx]
+        elif edits and edits[-1].frame == idx:  # Successive clicks are followed as one correction.
+            ranks = keep_stated(edits.pop().ranks.decode(), ranks)
+        edits.append(Edit(idx, number, Runs.encode(ranks), Runs.encode(others & ~mask)))
+        return replace(self, layer=tuple(layer), edits=tuple(edits), is_propagated=False)
+
+    def outdate(self) -> Self:
+        """Return the object as if it had never been propagated."""
+        return replace(self, parts=tuple(part.outdate() for part in self.parts), is_propagated=False)
+
+
+@dataclass(frozen=True, eq=False)
+class State:
+    """The objects of a video, by their labels."""
+
+    shape: tuple[int, int, int]  # the number of frames, their height and their width
+    objects: Mapping[int, VideoObject] = field(default_factory=dict)
+    n_edits: int = 0
+    highest_label: int = 0  # also of removed objects, so that no found object takes their labels
+    # For each frame that was edited since the last propagation: the labels before its clicks, and these.
+    histories: Mapping[int, tuple[Runs, tuple[LabelClick, ...]]] = field(default_factory=dict)
+
+    @property
+    def keyframes(self) -> list[int]:
+        """The edited frames, in ascending order."""
+        return sorted(set[int]().union(*(each.keyframes for each in self.objects.values())))
+
+    @property
+    def is_propagated(self) -> bool:
+        """True if all edits have reached the other frames."""
+        return all(each.is_propagated for each in self.objects.values())
+
+    def labels(self, idx: int) -> np.ndarray:
+        """Return the labels of a frame, (H, W) int32."""
+        labels, highest = np.zeros((2, self.shape[1] * self.shape[2]), np.int32)
+        for label, each in self.objects.items():
+            pixels, ranks = each.layer[idx].find_positive()
+            is_above = ranks > highest[pixels]
+            labels[pixels[is_above]], highest[pixels[is_above]] = label, ranks[is_above]
+        return labels.reshape(self.shape[1:])
+
+    def find_guessed(self, idx: int) -> np.ndarray:
+        """Return the pixels (H, W) of a frame whose labels the user has not stated."""
+        is_given, is_background = np.zeros(self.shape[1:], bool), np.ones(self.shape[1:], bool)
+        for ranks in (each.layer[idx].decode() for each in self.objects.values()):
+            is_given |= ranks >= STATED
+            is_background &= ranks == DENIED
+        return ~(is_given | is_background)
 
     def open_frame(self, idx: int) -> EditedLabels:
         """Return a frame for the next click or stroke."""
-        initial, clicks = self.histories.get(idx, (self.shown[idx], ()))
-        return EditedLabels(self.shown[idx].unpack(), initial.unpack(), clicks)
+        labels = self.labels(idx)
+        if idx not in self.histories:
+            return EditedLabels(labels, labels)
+        initial, clicks = self.histories[idx]
+        return EditedLabels(labels, initial.decode(), clicks)
 
-    def edit_frame(self, idx: int, edited: EditedLabels, whole: int | None = None) -> Self:
-        """Return the state after an edit of the result of `open_frame`.
+    def edit_frame(self, idx: int, edited: EditedLabels) -> Self:
+        """Return the state after a click or a stroke on the result of `open_frame`.
 
-        If the edit states the `whole` mask of an object, which may be empty, none of it is a guess.
+        Pixels that get a label are an edit of that object. Cleared pixels are an edit of their last owner.
         """
-        before, mask = self.shown[idx].unpack(), pack(edited.labels)
-        state = replace(self, histories={**self.histories, idx: (pack(edited.initial), edited.clicks)})
-        is_changed = (edited.labels != before) | (edited.labels == whole)
-        if not is_changed.any() and whole not in self.objects:
-            return state
-        is_guessed, expected = np.full(before.shape, np.isin(before, self.manual).any()), labels_of(before)
-        if earlier := self.edits.get(idx):
-            is_carried = (earlier.mask.unpack() != before) & np.isin(before, self.manual)
-            is_changed |= earlier.is_changed.unpack().astype(bool) & ~is_carried
-            is_guessed = earlier.is_guessed.unpack().astype(bool) | is_carried
-            # An object that is added and removed again between two propagations has not been erased.
-            expected = earlier.expected | (expected - labels_of(earlier.mask.unpack()))
-        expected |= self.objects & {whole}
-        frame = EditedFrame(mask, pack(is_changed), pack(is_guessed & ~is_changed), expected)
-        objects = self.objects | labels_of(edited.labels)
-        return replace(
-            state,
-            shown=(*self.shown[:idx], mask, *self.shown[idx + 1 :]),
-            objects=objects,
-            highest_label=max([self.highest_label, *objects]),
-            edits={**self.edits, idx: frame},
-            is_propagated=False,
+        before, state = self.labels(idx), self
+        named = np.where(edited.labels > 0, edited.labels, before) * (edited.labels != before)
+        for label in np.unique(named[named > 0]).tolist():
+            # Where a manual object is not yet shown, the user marks all of it.
+            is_whole = label not in before and (label not in self.objects or self.objects[label].is_manual)
+            state = state.edit_object(
+                idx, label, edited.labels == label, (named == label) | is_whole, edited.labels > 0
+            )
+        return replace(state, histories={**self.histories, idx: (Runs.encode(edited.initial), edited.clicks)})
+
+    def set_mask(self, idx: int, label: int, mask: np.ndarray) -> Self:
+        """Return the state with the whole mask (H, W) of an object in a frame, which may be empty."""
+        if label not in self.objects and not mask.any():
+            return self
+        others = np.zeros_like(mask)
+        for key in self.objects.keys() - {label}:  # Unlike the shown masks, these depend on no propagation.
+            others |= self.objects[key].layer[idx].decode() >= STATED
+        state = self.edit_object(idx, label, mask, np.ones_like(mask), others)
+        return replace(state, histories={key: each for key, each in self.histories.items() if key != idx})
+
+    def edit_object(
+        self, idx: int, label: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray
+    ) -> Self:
+        """Return the state after `VideoObject.edit` of a new or an existing object."""
+        own = self.objects.get(label) or VideoObject(self.shape[0] * (Runs.encode(np.zeros_like(mask)),))
+        edited = own.edit(idx, self.n_edits + 1, mask, is_named, others)
+        return self._replace_objects({**self.objects, label: edited})
+
+    def add_found(self, tracks: Mapping[int, Sequence[Runs]]) -> Self:
+        """Return the state with found objects, given the binary masks of each new label in all frames."""
+        objects, rank = dict(self.objects), CARRIED - self.n_edits - 1
+        for label, masks in tracks.items():
+            layer = tuple(mask.select(1, rank) for mask in masks)
+            objects[label] = VideoObject(layer, found=layer)
+        return self._replace_objects(objects)
+
+    def remove(self, label: int) -> Self:
+        """Return the state without an object and its edits."""
+        return self._replace_objects({key: each for key, each in self.objects.items() if key != label})
+
+    def merge(self, label: int, into: int) -> Self:
+        """Return the state in which two objects are the parts of one."""
+        parts = self.objects[into], self.objects[label]
+        merged = VideoObject(
+            unite(parts), parts=parts, is_propagated=all(part.is_propagated for part in parts)
         )
+        return self._replace_objects({**self.remove(label).objects, into: merged})
 
-    def add_found(self, masks: Sequence[Packed], n_objects: int, first_label: int) -> Self:
-        """Return the state with found objects, whose masks have the labels 1 to `n_objects`."""
-
-        def fill(packed: Packed, found: Packed) -> Packed:
-            mask, added = packed.unpack(), found.unpack()
-            return pack(np.where((mask == 0) & (added > 0), added + (first_label - 1), mask))
-
-        shown = tuple(map(fill, self.shown, masks))
-        labels = frozenset(range(first_label, first_label + n_objects))
-        return replace(
-            self,
-            shown=shown,
-            guesses=tuple(map(fill, self.guesses, masks)),
-            objects=self.objects | labels,
-            found=self.found | labels,
-            highest_label=max([self.highest_label, *labels]),
-            histories={idx: (shown[idx], ()) for idx in self.histories},
-        )
-
-    def relabel(self, label: int, into: int) -> Self:
-        """Return the state in which an object is a part of another one, or of the background 0."""
-
-        def convert(packed: Packed) -> Packed:
-            mask = packed.unpack()
-            return pack(np.where(mask == label, into, mask)) if label in mask else packed
-
-        shown, guesses, found = tuple(map(convert, self.shown)), list(map(convert, self.guesses)), self.found
-        if into and (label in found) != (into in found):  # The manual object becomes a part of the guess.
-            found |= {into}
-            for idx in set(range(len(shown))) - self.histories.keys():
-                guesses[idx] = pack(np.where(shown[idx].unpack() == into, into, guesses[idx].unpack()))
-        edits = {}
-        for idx, frame in self.edits.items():
-            # A frame may have been edited for one of two merged objects, and have got the other one later.
-            mask = convert(frame.mask).unpack()
-            is_carried = (shown[idx].unpack() == into) & (mask == 0) & (into > 0)
-            mask, is_guessed = np.where(is_carried, into, mask), frame.is_guessed.unpack() | is_carried
-            expected = frozenset(into if each == label else each for each in frame.expected) - {0}
-            if mask.any() or expected:
-                edits[idx] = EditedFrame(pack(mask), frame.is_changed, pack(is_guessed), expected)
-        return replace(
-            self,
-            shown=shown,
-            guesses=tuple(guesses),
-            objects=self.objects - {label},
-            found=found - {label},
-            edits=edits,
-            histories={idx: (shown[idx], ()) for idx in self.histories},
-            is_propagated=False,
-        )
+    def _replace_objects(self, objects: Mapping[int, VideoObject]) -> Self:
+        highest = max([self.highest_label, *objects])
+        return replace(self, objects=objects, n_edits=self.n_edits + 1, highest_label=highest, histories={})
 
 
-def pack(mask: np.ndarray) -> Packed:
-    """Compress a label map or a Boolean mask."""
-    return Packed(zlib.compress(mask.astype(np.uint16).tobytes(), level=1), mask.shape)
+def is_stated(ranks: np.ndarray) -> np.ndarray:
+    """Return True for the pixels that the user has given to an object, or has taken from it."""
+    return (ranks >= STATED) | (ranks == DENIED)
 
 
-def labels_of(mask: np.ndarray) -> frozenset[int]:
-    """Return the labels of the objects in a mask."""
-    return frozenset(np.flatnonzero(np.bincount(mask.ravel())).tolist()) - {0}
+def keep_stated(earlier: np.ndarray, later: np.ndarray) -> np.ndarray:
+    """Return the later ranks of a frame, with the earlier statements that they agree with."""
+    return np.where(is_stated(earlier) & ~is_stated(later) & ((earlier > 0) == (later > 0)), earlier, later)
+
+
+def unite(parts: Iterable[VideoObject]) -> Layer:
+    """Return the layer of a merged object, in which each pixel has its highest rank."""
+    frames = zip(*(part.layer for part in parts), strict=True)
+    return tuple(Runs.encode(np.maximum(first.decode(), second.decode())) for first, second in frames)

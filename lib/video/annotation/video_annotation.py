@@ -1,30 +1,36 @@
 """The work on the masks of a video: find its objects, correct them, and propagate the corrections."""
 
+import logging
 from collections.abc import Callable, Iterable, Iterator
 from numbers import Integral
 from pathlib import Path
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
 
-from lib.files.atomic import own_folder
+from lib.files.videos import Video
+from lib.interactive import prepare_clicks
 from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
+from lib.optflow.settings import FrameGap
 from lib.pipeline.preprocessing.image import Array, as_array
 from lib.pipeline.preprocessing.points import check_points
 from lib.runtime.errors import InputError, count_text
 from lib.runtime.memory import check_memory
 from lib.segmenter import Segmenter
-from lib.video.annotation.corrections import propagate_edits
-from lib.video.annotation.mask_folder import Keyframe, MaskFolder, choose_format
+from lib.video.annotation.corrections import propagate_edits, search_objects
+from lib.video.annotation.mask_folder import RECORD, MaskFolder, read_json
 from lib.video.annotation.source import VideoSource
-from lib.video.annotation.state import MAX_LABEL, Packed, State, pack
-from lib.video.discovery.motion import check_motion_channels
+from lib.video.annotation.state import MAX_LABEL, State
+from lib.video.annotation.storage import identify_saved, identify_state, read_state, write_state
 from lib.video.discovery.objects import StageProgress
 from lib.video.linking import N_SPIXELS
 from lib.video.propagation.propagator import load_propagator
 from lib.video.sources import MEMORY_ADVICE, accept_video
 from lib.video.tracking import check_segmenter
+
+logger = logging.getLogger(__name__)
 
 Progress = Callable[[str, int, int], object]
 
@@ -33,13 +39,14 @@ class VideoAnnotation:
     """The masks of the objects of a video, which are found, corrected and propagated step by step.
 
     Objects have the labels 1 to 65,535, and the background has the label 0. An edit of a frame changes only
-    that frame, until `propagate` carries it to the others. `undo` takes back any edit. The graph of the video
-    is built when it is first needed, with the automatic frame gap. Each method raises an `InputError` for an
-    invalid argument, and then changes nothing.
+    that frame, until `propagate` carries it to the others. An object that takes pixels from another one only
+    hides them, and returns them when it loses them. `undo` takes back any edit. The graph of the video is
+    built when it is first needed. Each method raises an `InputError` for an invalid argument, and then
+    changes nothing.
 
     Parameters
     ----------
-    segmenter, frames, single_shot, propagation_weights
+    segmenter, frames, frame_gap, single_shot, propagation_weights
         See `VideoGraph`.
 
     Examples
@@ -53,24 +60,51 @@ class VideoAnnotation:
     1
     """
 
-    _saved: frozenset[tuple[int, Packed]] = frozenset()  # the keyframes that this annotation has written
-
     def __init__(
         self,
         segmenter: Segmenter,
-        frames: str | Path | Array | Iterable[Array | Image.Image],
+        frames: str | Path | Array | Iterable[Array | Image.Image] | Video,
         *,
+        frame_gap: FrameGap | None = None,
         single_shot: bool = False,
         propagation_weights: str | Path | None = None,
     ) -> None:
         check_segmenter(segmenter, N_SPIXELS)
-        video, propagator = accept_video(frames, None), load_propagator(propagation_weights)
-        self._source = VideoSource(segmenter, video, propagator, single_shot=single_shot)
+        video = frames if isinstance(frames, Video) else accept_video(frames, None)
+        self._options: dict[str, Any] = {"frame_gap": frame_gap, "single_shot": single_shot}
+        self._source = VideoSource(segmenter, video, load_propagator(propagation_weights), **self._options)
+        self._saved: frozenset[str | None] = frozenset()  # the work that was loaded or saved
         # The state after each edit. A propagation replaces the last state, so it is undone with that edit.
-        self._stack: tuple[State, ...] = (State.blank(len(video), next(video.read_raw()).shape),)
+        self._stack: tuple[State, ...] = (State((len(video), *next(video.read_raw()).shape)),)
+
+    @classmethod
+    def load(
+        cls,
+        segmenter: Segmenter,
+        frames: str | Path | Array | Iterable[Array | Image.Image],
+        folder: str | Path,
+        **options: Any,
+    ) -> Self:
+        """Continue the work in a folder. This builds no graph, and `undo` stops at the loaded masks.
+
+        Parameters
+        ----------
+        segmenter, frames
+            See `VideoGraph`. The frames must be those of the saved video.
+        folder : str or Path
+            The result of `save` or of propagate_masks.py. The objects of that script count as found ones.
+        **options
+            The keywords of the constructor. They default to the saved ones, except for `propagation_weights`.
+        """
+        folder = Path(folder)
+        saved = read_json(folder / RECORD).get("options", {}) if (folder / RECORD).exists() else {}
+        annotation = cls(segmenter, frames, **saved | options)
+        annotation._stack = (read_state(folder, annotation._source.video),)
+        annotation._saved = frozenset([identify_saved(folder)])
+        return annotation
 
     def __len__(self) -> int:
-        return len(self._state.shown)
+        return self._state.shape[0]
 
     def __repr__(self) -> str:
         return (
@@ -85,7 +119,7 @@ class VideoAnnotation:
     @property
     def keyframes(self) -> list[int]:
         """Indices of the edited frames, in ascending order."""
-        return sorted(self._state.edits)
+        return self._state.keyframes
 
     def labels(self, frame: int) -> np.ndarray:
         """Return the current labels of a frame, (H, W) int32.
@@ -95,7 +129,7 @@ class VideoAnnotation:
         frame : int
             Index of the frame, from 0.
         """
-        return self._state.shown[self._check_frame(frame)].unpack().astype(np.int32)
+        return self._state.labels(self._check_frame(frame))
 
     def click(self, frame: int, point: ArrayLike, label: int) -> np.ndarray:
         """Give a label to a point and to the area around it, and return the labels of the frame.
@@ -109,13 +143,14 @@ class VideoAnnotation:
         point : (int, int)
             Row and column of the click, ideally at the center of the wrong area.
         label : int
-            The label that the point should have. A new label starts an object, and 0 is the background.
+            The label that the point should have. A new label starts an object, and 0 removes the area from
+            its object.
         """
         edited, label = self._open(frame), _check_label(label, lowest=0)
         points = check_points(point, edited.labels.shape, parameter="point").tolist()
         if len(points) != 1:
             raise InputError(f"must be one pair (row, column), got {len(points)} points", parameter="point")
-        image = self._source.segment(frame, N_SPIXELS)._clicked_image()
+        image = prepare_clicks(self._source.segment(frame, N_SPIXELS).hierarchy)
         return self._edit(frame, edited.click(image, tuple(points[0]), label))
 
     def paint(self, frame: int, points: ArrayLike, label: int, *, n_spixels: int = N_SPIXELS) -> np.ndarray:
@@ -149,15 +184,13 @@ class VideoAnnotation:
         label : int
             Label of a new or an existing object.
         """
-        edited, label, mask = self._open(frame), _check_label(label), as_array(mask)
-        if (
-            mask.shape != edited.labels.shape
-            or mask.dtype.kind not in "biu"
-            or len(np.unique(mask[mask != 0])) > 1
-        ):
-            text = f"must be a binary mask {edited.labels.shape} of one object, such as labels == 1"
+        frame, label, mask = self._check_frame(frame), _check_label(label), as_array(mask)
+        shape = self._state.shape[1:]
+        if mask.shape != shape or mask.dtype.kind not in "biu" or len(np.unique(mask[mask != 0])) > 1:
+            text = f"must be a binary mask {shape} of one object, such as labels == 1"
             raise InputError(f"{text}, got {mask.dtype} of the shape {mask.shape}", parameter="mask")
-        return self._edit(frame, edited.paint(edited.labels == label, 0).paint(mask != 0, label), whole=label)
+        self._stack += (self._state.set_mask(frame, label, mask != 0),)
+        return self.labels(frame)
 
     def erase(self, frame: int, label: int) -> np.ndarray:
         """State that an object is absent from a frame, and return the labels of the frame.
@@ -172,8 +205,7 @@ class VideoAnnotation:
         label : int
             Label of the object.
         """
-        edited, label = self._open(frame), self._check_object(label)
-        return self._edit(frame, edited.paint(edited.labels == label, 0), whole=label)
+        return self.add_mask(frame, np.zeros(self._state.shape[1:], bool), self._check_object(label))
 
     def remove(self, label: int) -> None:
         """Remove an object from all frames. The other objects keep their labels.
@@ -183,7 +215,7 @@ class VideoAnnotation:
         label : int
             Label of the object.
         """
-        self._stack += (self._state.relabel(self._check_object(label), 0),)
+        self._stack += (self._state.remove(self._check_object(label)),)
 
     def merge(self, label: int, into: int) -> None:
         """Make an object a part of another one, in all frames.
@@ -196,7 +228,7 @@ class VideoAnnotation:
         label, into = self._check_object(label), self._check_object(into, "into")
         if label == into:
             raise InputError(f"must be another object than {label}", parameter="into")
-        self._stack += (self._state.relabel(label, into),)
+        self._stack += (self._state.merge(label, into),)
 
     def add_moving_objects(
         self, max_objects: int | None = None, *, progress: Progress | None = None
@@ -212,10 +244,15 @@ class VideoAnnotation:
         progress : callable, optional
             See `propagate`.
         """
-        (masks, n_objects), first = self._search(max_objects, progress), self._state.highest_label + 1
-        _check_label(first + n_objects - 1, lowest=0)
-        self._stack += (self._state.add_found(masks, n_objects, first),)
-        return list(range(first, first + n_objects))
+        self._update(progress)
+        tracks = search_objects(self._state, self._source, max_objects, watch_progress(progress))
+        found = dict(enumerate(tracks, self._state.highest_label + 1))
+        _check_label(max(found, default=1))
+        for label, masks in found.items():
+            shown = np.flatnonzero([mask.area for mask in masks])
+            logger.info("object %d: frames %05d to %05d", label, shown[0], shown[-1])
+        self._stack += (self._state.add_found(found),)
+        return list(found)
 
     def undo(self) -> None:
         """Take back the last edit, if there is one, and any propagation that has used it."""
@@ -224,8 +261,9 @@ class VideoAnnotation:
     def propagate(self, *, progress: Progress | None = None) -> np.ndarray:
         """Carry the edits to all frames of their shots, and return the labels, (T, H, W) int32.
 
-        An edited frame stays as it was seen, except that it can gain objects from other frames. Of a found
-        object, only the added or removed part is propagated, so the rest of its masks does not change.
+        Each edited object is propagated on its own, and the pixels that an edit has named stay as they are.
+        Of a found object, only the added or removed part is propagated, so the rest of its masks does not
+        change. The result of masks, erasures, merges and removals does not depend on earlier calls.
 
         Parameters
         ----------
@@ -233,12 +271,12 @@ class VideoAnnotation:
             It is called with the name of a stage, the number of finished steps, and the number of all steps.
             If it raises an exception, the masks stay as they were.
         """
-        shape = len(self), *self._state.shown[0].shape
+        shape = self._state.shape
         check_memory(4 * int(np.prod(shape)), "the result", MEMORY_ADVICE)
         self._update(progress)
         volume = np.empty(shape, np.int32)
-        for labels, packed in zip(volume, self._state.shown, strict=True):
-            labels[:] = packed.unpack()
+        for idx in range(len(self)):
+            volume[idx] = self.labels(idx)
         return volume
 
     def save(self, out_dir: str | Path, *, progress: Progress | None = None) -> list[Path]:
@@ -247,29 +285,17 @@ class VideoAnnotation:
         Parameters
         ----------
         out_dir : str or Path
-            The folder for `masks/`, `overlay.mp4`, `objects.csv`, and `keyframes/` with the edited frames.
-            It is rejected before any work if it holds the masks of another video, the keyframes of another
-            annotation, or a file that somebody has made or edited. A failed save changes nothing in it.
+            The folder for `masks/`, `overlay.mp4`, `objects.csv`, `keyframes/` and the files for `load`. It
+            may hold an earlier state of this annotation, but neither other work nor an edited file.
         progress : callable, optional
             See `propagate`.
         """
-        state, video = self._state, self._source.video
-        known = {(idx, mask) for idx, edit in state.edits.items() for mask in (edit.mask, state.shown[idx])}
-        known |= self._saved
-        folder = MaskFolder(Path(out_dir), video, is_known=lambda idx, mask: (idx, pack(mask)) in known)
+        work = identify_saved(Path(out_dir))
+        continues = work is not None and (work in self._saved or work in map(identify_state, self._stack))
+        folder = MaskFolder(Path(out_dir), self._source.video, continues=continues)
         self._update(progress)
-        state, packed = self._state, self._state.keyframes
-        if state.found:  # Nothing reproduces these masks, so the frames are saved as they are.
-            packed = {idx: (state.shown[idx], frame.is_guessed) for idx, frame in state.edits.items()}
-        keyframes = (
-            (idx, Keyframe(mask.unpack(), is_guessed.unpack() > 0, is_partial=mask != state.shown[idx]))
-            for idx, (mask, is_guessed) in packed.items()
-        )
-        results = zip(video.read(), (each.unpack() for each in state.shown), strict=True)
-        with own_folder(folder.folder):
-            watched = _watch(progress)("writing the masks", results, len(self))
-            folder.write(watched, choose_format(state.highest_label), keyframes)
-        self._saved |= {(idx, mask) for idx, (mask, _) in packed.items()}
+        write_state(self._state, folder, self._options, watch_progress(progress))
+        self._saved |= {identify_state(self._state)}
         return folder.masks
 
     @property
@@ -279,37 +305,13 @@ class VideoAnnotation:
     def _open(self, frame: int) -> EditedLabels:
         return self._state.open_frame(self._check_frame(frame))
 
-    def _edit(self, frame: int, edited: EditedLabels, whole: int | None = None) -> np.ndarray:
-        self._stack += (self._state.edit_frame(int(frame), edited, whole),)
+    def _edit(self, frame: int, edited: EditedLabels) -> np.ndarray:
+        self._stack += (self._state.edit_frame(int(frame), edited),)
         return self.labels(frame)
 
     def _update(self, progress: Progress | None) -> None:
-        """Propagate the edits, unless that has been done."""
-        if not self._state.is_propagated:
-            watch = _watch(progress)
-            self._stack = (
-                *self._stack[:-1],
-                propagate_edits(self._state, self._source.connect(watch), watch),
-            )
-
-    def _search(self, max_objects: int | None, progress: Progress | None) -> tuple[list[Packed], int]:
-        """Return the masks of the moving objects that the existing ones do not cover, and their number."""
-        check_motion_channels(self._source.segmenter.model.n_motion_features)
-        watch = _watch(progress)
-        graph = self._source.connect(watch)
-        objects = graph.find_objects(max_objects, watch)
-        self._update(progress)
-        masks, areas = [], np.zeros((2, len(objects) + 1))
-        for idx, (_, found) in enumerate(watch("adding the objects", graph.iter_objects(objects), len(self))):
-            masks.append(pack(found))
-            areas += [
-                np.bincount(each, minlength=len(objects) + 1)
-                for each in (found.ravel(), found[self.labels(idx) > 0])
-            ]
-        is_new = areas[1] <= areas[0] / 2
-        is_new[0] = False
-        numbers = is_new.cumsum() * is_new
-        return [pack(numbers[each.unpack()]) for each in masks], int(is_new.sum())
+        state = propagate_edits(self._state, self._source, watch_progress(progress))
+        self._stack = (*self._stack[:-1], state)
 
     def _check_frame(self, frame: int) -> int:
         if not isinstance(frame, Integral) or not 0 <= frame < len(self):
@@ -328,7 +330,7 @@ def _check_label(label: int, *, lowest: int = 1) -> int:
     return int(label)
 
 
-def _watch(progress: Progress | None) -> StageProgress:
+def watch_progress(progress: Progress | None) -> StageProgress:
     """Return a wrapper of loops that reports each of their steps."""
 
     def watch(stage: str, items: Iterable, n_items: int) -> Iterator:

@@ -11,7 +11,7 @@ import propagate_masks
 from helpers import write_frames
 from lib.files.marks import read_guessed
 from lib.runtime.errors import InputError
-from lib.video.annotation import source
+from lib.video.annotation.source import VideoSource
 from lib.video.propagation.sweeps import Sweeper
 from scenes import make_two_disks
 from ssn_superpixels import Segmenter, VideoAnnotation, VideoGraph
@@ -33,27 +33,8 @@ def all_labels(annotation):
     return np.stack([annotation.labels(idx) for idx in range(len(annotation))])
 
 
-@pytest.fixture(scope="module")
-def shared():
-    """An empty annotation, and one with the moving objects. Their copies share one graph."""
-    empty = VideoAnnotation(SEGMENTER, FRAMES)
-    found = copy(empty)
-    assert found.add_moving_objects() == found.objects == [1, 2]
-    return empty, found
-
-
-@pytest.fixture
-def empty(shared):
-    return copy(shared[0])
-
-
-@pytest.fixture
-def found(shared):
-    return copy(shared[1])
-
-
 def test_clicks_need_no_graph(monkeypatch):
-    monkeypatch.setattr(source, "LinkedVideo", None)
+    monkeypatch.setattr(VideoSource, "connect", None)
     annotation = VideoAnnotation(SEGMENTER, FRAMES)
     labels = annotation.click(3, center(3, 1), label=300)
     assert iou(labels == 300, TRUTH[3] == 1) > 0.85
@@ -156,7 +137,8 @@ def test_the_script_reproduces_manual_work_from_the_saved_keyframes(empty, is_er
     np.testing.assert_array_equal(saved, empty.propagate())
     np.testing.assert_array_equal(saved[3], seen)
     assert (saved[4:] == 1).any() != is_erased
-    np.testing.assert_array_equal(read_guessed(tmp_path / "out/keyframes/00003.png"), seen == before[3])
+    is_given = (seen != before[3]) & (seen > 0)  # An erased pixel may still belong to the other object.
+    np.testing.assert_array_equal(read_guessed(tmp_path / "out/keyframes/00003.png"), ~is_given)
 
     write_frames(tmp_path / "clip", FRAMES)
     options = [f"--labels={tmp_path}/out/keyframes", "--corrections"]

@@ -23,7 +23,7 @@ pytest.importorskip("cv2")
 
 FRAMES = np.stack([astronaut()[100:149, left : left + 64] for left in (200, 203, 206, 209)])
 MASK = np.pad(np.ones((10, 20), np.uint8), ((4, 35), (6, 38)))
-KEYFRAMES = [(2, Keyframe(MASK, MASK == 0, is_partial=False))]
+KEYFRAMES = [(2, Keyframe(MASK, MASK == 0))]
 OUT = Path("out")
 
 
@@ -94,7 +94,7 @@ def test_an_edited_file_is_not_replaced(name):
     else:
         file.write_bytes(file.read_bytes().replace(b"0", b"1", 1) + b"\n,")
     with pytest.raises(InputError, match=file.name):
-        MaskFolder(OUT, accept_video(FRAMES, None), is_known=lambda idx, mask: True)
+        MaskFolder(OUT, accept_video(FRAMES, None), continues=True)
 
 
 def test_keyframes_must_be_known_or_inputs():
@@ -104,7 +104,7 @@ def test_keyframes_must_be_known_or_inputs():
         save()
     save(inputs=[file])
     assert file.exists()
-    save(is_known=lambda idx, mask: idx == 2 and np.array_equal(mask, MASK))
+    save(continues=True)
     assert not file.exists()
 
 
@@ -122,7 +122,7 @@ def test_a_cancelled_run_changes_nothing():
 
     save(keyframes=KEYFRAMES)
     before = read_files()
-    folder = MaskFolder(OUT, accept_video(FRAMES, None), is_known=lambda idx, mask: True)
+    folder = MaskFolder(OUT, accept_video(FRAMES, None), continues=True)
     with pytest.raises(KeyboardInterrupt):
         folder.write(cancel(), choose_format(2), [(0, KEYFRAMES[0][1])])
     assert read_files() == before
@@ -176,7 +176,7 @@ def test_the_label_255_is_not_saved_with_the_palette_that_makes_it_void():
 
 def test_pillow_alone_opens_a_large_keyframe():
     image, is_guessed = Image.new("L", (3840, 2160)), np.tri(2160, 3840, dtype=bool)
-    image.save("0.png", pnginfo=mark_keyframe(image, is_guessed, is_partial=False))
+    image.save("0.png", pnginfo=mark_keyframe(image, is_guessed))
     subprocess.run([sys.executable, "-c", "from PIL import Image; Image.open('0.png').load()"], check=True)
     assert np.array_equal(read_guessed(Path("0.png")), is_guessed)
 

@@ -1,0 +1,160 @@
+"""An edit changes only what it names, for found and manual objects alike."""
+
+from contextlib import suppress
+from copy import copy
+
+import numpy as np
+import pytest
+from hypothesis import example, given, settings, strategies as st
+
+from lib.runtime.errors import InputError
+from lib.video.annotation.corrections import propagate_edits
+from lib.video.annotation.runs import Runs
+from lib.video.annotation.state import State
+from scenes import make_two_disks
+
+_, TRUTH = make_two_disks(7)
+# Two disks, a still square, the top of the first disk, and both disks.
+THINGS = [TRUTH == 1, TRUTH == 2, TRUTH == 3, (TRUTH == 1) & (np.arange(96) < 30)[:, None], TRUTH % 3 > 0]
+FRAME, LABEL, THING = st.sampled_from([0, 2, 3, 6]), st.integers(1, 4), st.integers(0, len(THINGS) - 1)
+EDIT = st.one_of(
+    st.tuples(st.just("add_mask"), LABEL, FRAME, THING),
+    st.tuples(st.just("add_mask"), st.integers(1, 2), FRAME, THING),
+    st.tuples(st.just("erase"), LABEL, FRAME),
+    st.tuples(st.just("remove"), LABEL),
+    st.tuples(st.just("merge"), LABEL, LABEL),
+)
+CLICK = st.tuples(st.just("click"), LABEL, FRAME, THING)
+SEEDED = settings(max_examples=12, derandomize=True, deadline=None)
+
+
+def all_labels(annotation):
+    return np.stack([annotation.labels(idx) for idx in range(len(annotation))])
+
+
+def apply(annotation, method, label, other=None, thing=None):
+    """Apply an edit of the object `label`, unless an object is missing. `other` is a frame or a label."""
+    with suppress(InputError):
+        if method == "add_mask":
+            annotation.add_mask(other, THINGS[thing][other], label)
+        elif method == "click":
+            annotation.click(
+                other, np.quantile(np.argwhere(THINGS[thing][other]), 0.4, axis=0).round(), label
+            )
+        elif method == "erase":
+            annotation.erase(other, label)
+        elif method == "merge":
+            annotation.merge(other, into=label)
+        else:
+            annotation.remove(label)
+
+
+@pytest.mark.slow
+@SEEDED
+@given(st.booleans(), st.lists(EDIT | CLICK, min_size=3, max_size=6))
+def test_an_edit_changes_others_only_where_it_takes_or_returns_their_pixels(shared, starts_found, edits):
+    annotation = copy(shared[starts_found])
+    for edit in edits:
+        before, label = annotation.propagate(), edit[1]
+        apply(annotation, *edit)
+        for after in (all_labels(annotation), annotation.propagate()):
+            assert np.all((before == after) | (before == label) | (after == label))
+
+
+@pytest.mark.slow
+@SEEDED
+@given(
+    st.booleans(),
+    st.lists(EDIT, max_size=3),
+    st.lists(st.tuples(FRAME, THING, st.booleans()), min_size=1, max_size=2),
+)
+@example(True, [], [(3, 0, False)])
+def test_adding_an_object_and_removing_it_restores_the_masks(shared, starts_found, edits, additions):
+    annotation = copy(shared[starts_found])
+    for edit in edits:
+        apply(annotation, *edit)
+    before = annotation.propagate()
+    for frame, thing, propagates in additions:
+        apply(annotation, "add_mask", 9, frame, thing)
+        if propagates:
+            annotation.propagate()
+    annotation.remove(9)
+    np.testing.assert_array_equal(all_labels(annotation), before)
+    np.testing.assert_array_equal(annotation.propagate(), before)
+
+
+@pytest.mark.slow
+@SEEDED
+@given(st.booleans(), st.lists(st.tuples(EDIT, st.booleans()), min_size=3, max_size=7))
+@example(False, [(("add_mask", 1, 0, 0), False), (("add_mask", 2, 6, 1), True), (("merge", 1, 2), False)])
+def test_the_result_does_not_depend_on_when_it_was_propagated(shared, starts_found, edits):
+    once, often = copy(shared[starts_found]), copy(shared[starts_found])
+    for edit, propagates in edits:
+        apply(once, *edit)
+        apply(often, *edit)
+        if propagates:
+            often.propagate()
+    np.testing.assert_array_equal(once.propagate(), often.propagate())
+
+
+@pytest.mark.parametrize("is_found", [False, True])
+def test_a_correction_reaches_the_frames_that_were_edited_for_another_object(shared, is_found):
+    annotation = copy(shared[is_found])
+    first, second = (annotation.labels(3)[TRUTH[3] == k].max() or k for k in (1, 2))
+    annotation.add_mask(2, np.isin(TRUTH[2], [1, 3]), first)
+    annotation.add_mask(5, TRUTH[5] == 2, second)
+    assert (annotation.propagate()[:, 20, 130] == first).all()
+
+
+@pytest.mark.parametrize("is_found", [False, True])
+def test_an_object_can_take_back_what_another_one_hides(shared, is_found):
+    annotation = copy(shared[is_found])
+    disk = annotation.labels(0)[TRUTH[0] == 1].max() or 1
+    annotation.add_mask(0, TRUTH[0] == 1, disk)
+    annotation.add_mask(0, THINGS[3][0], 9)
+    annotation.add_mask(6, TRUTH[6] == 1, disk)
+    masks = annotation.propagate()
+    assert [masks[idx, 24, 30 + 3 * idx] for idx in (0, 5, 6)] == [9, disk, disk]
+
+
+def test_an_erased_object_ends_whatever_was_edited_later(empty):
+    empty.add_mask(0, TRUTH[0] == 1, 1)
+    empty.propagate()
+    empty.add_mask(5, TRUTH[5] == 2, 2)
+    empty.erase(3, 1)
+    assert not np.any(empty.propagate()[3:] == 1)
+
+
+def test_a_merged_object_keeps_both_parts_after_a_correction(empty):
+    empty.add_mask(0, TRUTH[0] == 1, 1)
+    empty.add_mask(6, TRUTH[6] == 2, 2)
+    empty.merge(2, into=1)
+    empty.add_mask(3, THINGS[4][3], 1)
+    assert min(mask[thing].mean() for mask, thing in zip(empty.propagate(), THINGS[4], strict=True)) > 0.85
+
+
+@pytest.mark.parametrize(
+    ("widths", "followed", "remaining"),
+    [
+        (
+            [8, 8, 0, 8, 8],
+            [8, 8, 8, 8, 8],
+            [0, 0, 0, 8, 8],
+        ),  # The object ends, and another thing gets its label.
+        ([8, 8, 8, 8, 8], [8, 8, 0, 8, 8], [0, 0, 8, 8, 8]),  # The removed thing is lost.
+        ([8, 8, 30, 30, 30], [8, 8, 30, 30, 30], [0, 0, 30, 30, 30]),  # It jumps to a larger one.
+        ([8, 30, 40, 40, 40], [8, 12, 20, 30, 40], [0, 18, 40, 40, 40]),  # It spreads over a larger one.
+        ([8, 12, 20, 30, 40], [8, 12, 20, 30, 40], [0, 0, 0, 0, 0]),  # It approaches.
+    ],
+)
+def test_a_removal_never_jumps_to_another_thing(widths, followed, remaining):
+    def draw(width):
+        return np.tile(np.arange(48) < width, (10, 1))
+
+    class Source:
+        def follow(self, *_):
+            return ((idx, draw(width)) for idx, width in enumerate(followed) if width)
+
+    state = State((5, 10, 48)).add_found({1: [Runs.encode(draw(width)) for width in widths]})
+    state = propagate_edits(state.set_mask(0, 1, draw(0)), Source(), None)
+    assert [state.labels(idx).sum() / 10 for idx in range(5)] == remaining
