@@ -16,6 +16,7 @@ from lib.datasets.channels import (
     find_frame_channels,
     match_channels,
 )
+from lib.datasets.constraints import find_known_in_frames
 from lib.datasets.folder import FolderDataset
 from lib.datasets.sources import measure_channels
 from lib.files.images import read_mask
@@ -347,6 +348,8 @@ def test_files_must_not_outnumber_the_frames_of_a_variable_frame_rate(tmp_path, 
     with pytest.raises(InputError, match="5 frames at a variable rate, but .* count 6") as caught:
         find_frame_channels(*arguments, every=every)
     assert shlex.split(str(caught.value).rpartition(": ")[2]) == ["python", "extract_frames.py", str(video)]
+    with pytest.raises(InputError, match="variable rate"):
+        find_known_in_frames(arguments[2], *arguments[:2], every, parameter="within")
     files.pop().unlink()
     assert [extra.files[0] for extra in find_frame_channels(*arguments, every=every)] == files[::every]
 

@@ -9,7 +9,7 @@ from glob import escape
 from os.path import basename, dirname, join
 from pathlib import Path
 
-from lib.files.pairing.kinds import FRAME_WORD, spell, words_of
+from lib.files.pairing.kinds import FRAME_WORD, Words, spell, words_of
 from lib.files.pairing.listing import NAME, list_visible
 from lib.files.pairing.numbering import in_order
 from lib.files.pairing.places import Claim, folder_of
@@ -31,55 +31,62 @@ def claim_first_frames(frames: Collection[Path], claims: Sequence[Claim]) -> lis
     first_frames: dict[Claim, Path] = {}
     for claim in claims:
         words = spell(basename(claim.name))
-        for length in range(len(words), 0, -1):
-            if len(found := videos.get(words[:length], ())) == 1:
-                if _is_of_first_frame(claim, words[length:], found[0]):
-                    first_frames[claim] = in_order(found[0])[0]
-                break
-    forms = {_form_of(claim) for claim in first_frames}
+        starts = (words[:length] for length in range(len(words), 0, -1))
+        title = next((start for start in starts if len(videos.get(start, ())) == 1), None)
+        if title is None:
+            continue
+        (own,) = videos[title]
+        if _has_no_frame_number(claim, title, own):
+            first_frames[claim] = in_order(own)[0]
+        elif len(by_folder) == 1 and not claim.image_paths:
+            _reject_numbered_objects(claim.file, title, own)
+    forms = {claim: (dirname(claim.name), _without_numbers(basename(claim.name))) for claim in claims}
+    of_videos = {forms[claim] for claim in first_frames}
     renamed = []
     for claim in claims:
-        if frame := first_frames.get(claim):
-            renamed.append(replace(claim, image_paths=[join(folder_of(frame), frame.stem)]))
-        elif _form_of(claim) not in forms:
+        if first := first_frames.get(claim):
+            renamed.append(replace(claim, image_paths=[join(folder_of(first), first.stem)]))
+        elif forms[claim] not in of_videos:
             renamed.append(claim)
     return renamed
 
 
-def _is_of_first_frame(claim: Claim, ending: Sequence[str], frames: Sequence[Path]) -> bool:
-    """Return True if a name that starts with that of a video, followed by `ending`, has no frame number."""
-    name, video = basename(claim.name), Path(folder_of(frames[0]))
-    start, first = spell(name)[: -len(ending) or None], spell(frames[0].stem)
-    if "".join(start).isdecimal() or first[:-1] == start[:-1] != ():
-        # In the video 7, the name 7.png may also be that of a frame.
-        return name == video.name and _names_no_frame(claim, frames)
-    if all(map(str.isalpha, ending)):  # The frames may have no numbers either, as in cat_a.jpg.
-        return not any(
-            own and spell(name)[: len(own)] == own for own in (spell(each.stem) for each in frames)
-        )
-    if not claim.image_paths and first[: len(start)] != start:
-        _reject_numbered_objects(claim.file, frames)
-    return False
-
-
-def _names_no_frame(claim: Claim, frames: Sequence[Path]) -> bool:
-    """Return True if a file with the number of a video, and all numbered files next to it, name videos."""
-    name, video = basename(claim.name), Path(folder_of(frames[0]))
-    videos = {name} | {path.stem for path in list_visible(video.parent)}
-    stems = {file.stem for file in list_visible(claim.file.parent, f"*{escape(claim.file.suffix)}")}
-    numbered = {stem for stem in stems if re.sub(r"\d+", "0", stem) == re.sub(r"\d+", "0", name)}
-    if video.name in claim.file.parent.parts[-2:] or not numbered <= videos:
+def _has_no_frame_number(claim: Claim, title: Words, frames: Sequence[Path]) -> bool:
+    """Return True if a name that starts with the `title` of a video names none of its frames."""
+    words = spell(basename(claim.name))
+    if "".join(title).isdecimal() or spell(frames[0].stem)[:-1] == title[:-1] != ():
+        return words == title and _numbers_a_video(claim, frames)
+    if not all(map(str.isalpha, words[len(title) :])):
         return False
-    if name not in {frame.stem for frame in frames[1:]}:
-        return True
-    if is_in_video_file(frames[0]):
+    names = filter(None, (spell(frame.stem) for frame in frames))  # These may lack numbers too.
+    return not any(words[: len(name)] == name for name in names)
+
+
+def _numbers_a_video(claim: Claim, frames: Sequence[Path]) -> bool:
+    """Return True if 7.png names the video 7, and not its frame 7, because all files like it name videos."""
+    name, video = basename(claim.name), Path(folder_of(frames[0]))
+    if not name.startswith(video.name) or video.name in claim.file.parent.parts[-2:]:
+        return False
+    ending = name.removeprefix(video.name)
+    of_videos = {name} | {path.stem + ending for path in list_visible(video.parent)}
+    stems = {file.stem for file in list_visible(claim.file.parent, f"*{escape(claim.file.suffix)}")}
+    if any(_without_numbers(stem) == _without_numbers(name) for stem in stems - of_videos):
+        return False
+    is_frame = video.name in {frame.stem for frame in frames[1:]}
+    if is_frame and is_in_video_file(frames[0]):
         text = f"{claim.file} is named like its video, and like one of its frames"
-        raise InputError(f"{text}; rename it to {frames[0].stem}.png, or to frame_{name}.png")
-    return False
+        raise InputError(f"{text}; rename it to {frames[0].stem}.png, or to frame_{video.name}.png")
+    return not is_frame
 
 
-def _reject_numbered_objects(file: Path, frames: Sequence[Path]) -> None:
+def _reject_numbered_objects(file: Path, title: Words, frames: Sequence[Path]) -> None:
     """Raise `InputError` for clip_1.png and clip_2.png, which may be two frames or two objects."""
+    if (
+        "".join(title).isdecimal()
+        or spell(file.stem) == title
+        or spell(frames[0].stem)[: len(title)] == title
+    ):
+        return  # The frames are named in the same way.
     found = re.fullmatch(r"(.*\D)([1-9])(\D*)", file.stem)
     if not found or FRAME_WORD.search(found[1].removeprefix(name_video(frames[0].parent))):
         return
@@ -96,6 +103,5 @@ def _reject_numbered_objects(file: Path, frames: Sequence[Path]) -> None:
         )
 
 
-def _form_of(claim: Claim) -> tuple[str, str]:
-    """Return the folder of a claim, and its name with zeros for all numbers."""
-    return dirname(claim.name), re.sub(r"\d+", "0", basename(claim.name))
+def _without_numbers(name: str) -> str:
+    return re.sub(r"\d+", "0", name)

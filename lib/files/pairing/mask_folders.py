@@ -73,6 +73,7 @@ def _name_videos(video: Path, own: Path, folders: Collection[Path]) -> bool:
     names = {spell(folder.name) for folder in folders} - {spell(own.name)}
     for path in (video, *video.parents):
         if spell(path.name) == spell(own.name):
+            # A folder of masks is not a video, unless it holds the frames too.
             others = [each for each in list_visible(path.parent) if each not in folders or path == own]
             videos = [each for each in others if each.is_dir() or each.suffix.lower() in VIDEO_SUFFIXES]
             return any(spell(each.name if each.is_dir() else each.stem) in names for each in videos)

@@ -296,6 +296,7 @@ def test_a_layout_with_two_readings_is_rejected(command, files, error):
         ("sample3.mp4 --labels m", ["m/sample1.png", "m/sample3.png", "m/sample70.png"], [0]),
         ("sample3.mp4 --labels m", ["m/sample3_dog.png"], [0]),
         ("3.mp4 --labels m", ["1.mp4", "m/1.png", "m/3.png"], [0]),
+        ("input1.mp4 --labels m", ["m/input1_mask.png"], [0]),
         # These numbers are those of frames.
         ("3.mp4 --labels m", ["m/1.png", "m/3.png"], [1, 3]),
         ("00003 --labels 00003.png", ["00003", "00003.png"], [3]),
