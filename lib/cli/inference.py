@@ -54,7 +54,7 @@ from lib.segmenter import Segmenter
 if TYPE_CHECKING:
     from lib.datasets.channels import ChannelFiles
     from lib.inference.video_files import VideoSummary
-    from lib.optflow.settings import FlowSettings
+    from lib.optflow.settings import FlowSettings, FrameGap
 
 logger = logging.getLogger(__name__)
 
@@ -552,8 +552,9 @@ def _flow_settings(args: argparse.Namespace, loaded: LoadedModel, weights: Path 
             "the model needs optical flow: give --flow or --optflow_data with a flow file or folder, or "
             "--flow alone to estimate it from the adjacent images in the folder"
         )
-    gap = args.frame_gap or stored_frame_gap(weights, loaded, has_stored_flow=bool(args.flow_paths))
-    gap = gap or ("auto" if args.supervoxels else 1)
+    default: FrameGap = "auto" if args.supervoxels else 1
+    has_stored_flow = bool(args.flow_paths)
+    gap = args.frame_gap or stored_frame_gap(weights, loaded, has_stored_flow=has_stored_flow) or default
     settings = choose_flow_settings(loaded.model, args.flow_paths, args.optflow_method, gap)
-    suggests_gap = gap == 1 and not args.flow_paths and not loaded.scales.frame_gap
+    suggests_gap = gap == 1 and not has_stored_flow and not loaded.scales.frame_gap
     return settings._replace(frame_idx=args.optflow_data_fr_idx, suggests_gap=suggests_gap)
