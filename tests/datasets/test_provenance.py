@@ -93,11 +93,13 @@ def test_own_images_are_recognized_after_renaming(own_images, base_weights, coun
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["--base_model_weights", "--compare=mine"])
-def test_training_images_are_not_evaluated(option, own_images, base_weights, capsys):
+def test_training_images_are_not_evaluated(option, own_images, base_weights, caplog, capsys):
     dataset = FolderDataset(own_images)
-    argv = [f"--data_root={own_images}", f"{option}={base_weights}", "--nspix=8", "--nworkers=0", "--limit=2"]
+    argv = [f"--data_root={own_images}", f"{option}={base_weights}", "--nspix=8", "--nworkers=0"]
     add_entries(base_weights, provenance.describe_training_data(dataset.subset([0, 1, 3]), []))
     assert {row["images"] for row in eval_base_model.main(argv)["own"]} == {1}
+    assert {row["images"] for row in eval_base_model.main([*argv, "--limit=2"])["own"]} == {2}
+    assert "2 of 2 images belong to the data" in caplog.text
     add_entries(base_weights, provenance.describe_training_data(dataset, []))
     assert "all images of own trained one of" in fails_with(eval_base_model.main, argv, capsys)
 
