@@ -74,9 +74,10 @@ def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progr
         keyframes[edit.frame] = keep_stated(keyframes.get(edit.frame, ranks), ranks)
     layer = len(own.layer) * [Runs.encode(np.zeros(own.layer[0].shape, bool))]
     if numbers := {idx: ranks.max() % CARRIED for idx, ranks in keyframes.items() if ranks.max() > 0}:
-        masks = {idx: (ranks > 0).astype(np.uint8) for idx, ranks in keyframes.items()}
+        masks = {idx: (ranks > 0).astype(np.int32) for idx, ranks in keyframes.items()}
         for edit in {edit.frame: edit for edit in own.edits}.values():
-            masks[edit.frame][edit.others.decode() > 0] = 2
+            others = edit.others.decode()
+            masks[edit.frame] = np.where(others > 0, others + 1, masks[edit.frame])
         guessed = {idx: ~is_stated(ranks) for idx, ranks in keyframes.items()}
         carried = progress("propagating", source.propagate(masks, guessed, progress), len(layer))
         for idx, mask in enumerate(carried):

@@ -1,13 +1,13 @@
 """The objects of a video and their edits. An edit returns a new state, which shares all that it leaves.
 
 Each object has a layer of its own, which depends only on its edits and on its found track. An edit therefore
-cannot change the layer of another object. Layers may overlap, and hold a rank for each pixel. The object with
-the highest rank is shown.
+cannot change the layer of another object. Layers may overlap, and hold a rank for each pixel, from which
+`State.labels` decides which object is shown.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -16,15 +16,22 @@ from lib.video.annotation.runs import Runs
 
 MAX_LABEL = 2**16 - 1
 
-# A pixel of a layer has one of these ranks, or 0 if it is not a part of the object. The number of its edit is
-# added to `CARRIED` and `STATED`, so that a later edit wins. It is subtracted from `CARRIED` for a search, so
-# that found objects lie below all earlier and later ones.
+# A pixel of a layer has one of these ranks, or 0 if it is not a part of the object. The number of its step is
+# added to `CARRIED` and `STATED`. It is subtracted from `CARRIED` for a search, so that found objects lie below
+# all earlier and later ones.
 DENIED = -1  # The user has stated that the pixel is not a part of the object.
 CARRIED = 100_000_000  # The pixel comes from the edit of another frame.
 STATED = 2 * CARRIED  # The user has given the pixel to the object.
 
 Layer = tuple[Runs, ...]  # the ranks in each frame
 Track = dict[int, Runs]  # the mask of a part in the frames that show it
+
+
+class Step(NamedTuple):
+    """The circumstances of an edit, which decide between overlapping objects."""
+
+    frame: int
+    newest: int  # the number of the step that has added the newest object
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,7 +41,7 @@ class Edit:
     frame: int
     number: int
     ranks: Runs  # the object as the user saw it afterwards; only some of its pixels may be stated
-    others: Runs  # the mask of the other objects, which keeps a manual object from spreading to them
+    others: Runs  # the labels of the other objects, which keep a manual object from spreading to them
     # The parts of this edit that have been followed, by their masks and their contexts.
     tracks: dict[tuple[Runs, Runs], Track] = field(default_factory=dict)
 
@@ -43,6 +50,7 @@ class Edit:
 class VideoObject:
     """An object, which starts from a found track, from the objects that were merged, or from nothing."""
 
+    number: int  # of the step that has added it
     layer: Layer  # as of the last propagation, with the later edits in their own frames
     found: Layer = ()
     parts: tuple["VideoObject", ...] = ()
@@ -72,7 +80,7 @@ class VideoObject:
             edits = [edit for edit in edits if edit.frame != idx]
         elif edits and edits[-1].frame == idx:  # Successive clicks are followed as one correction.
             ranks = keep_stated(edits.pop().ranks.decode(), ranks)
-        edits.append(Edit(idx, number, Runs.encode(ranks), Runs.encode(others & ~mask)))
+        edits.append(Edit(idx, number, Runs.encode(ranks), Runs.encode(others * ~mask)))
         return replace(self, layer=tuple(layer), edits=tuple(edits), is_propagated=False)
 
     def outdate(self) -> Self:
@@ -86,7 +94,7 @@ class State:
 
     shape: tuple[int, int, int]  # the number of frames, their height and their width
     objects: Mapping[int, VideoObject] = field(default_factory=dict)
-    n_edits: int = 0
+    steps: tuple[Step, ...] = ()  # one for each edit, search, merge and removal, by its number
     highest_label: int = 0  # also of removed objects, so that no found object takes their labels
     # For each frame that was edited since the last propagation: the labels before its clicks, and these.
     histories: Mapping[int, tuple[Runs, tuple[LabelClick, ...]]] = field(default_factory=dict)
@@ -104,10 +112,13 @@ class State:
     def labels(self, idx: int) -> np.ndarray:
         """Return the labels of a frame, (H, W) int32."""
         labels, highest = np.zeros((2, self.shape[1] * self.shape[2]), np.int32)
+        ranks = sorted({rank for each in self.objects.values() for rank in each.layer[idx].table[0].tolist()})
+        places = np.argsort(sorted(range(len(ranks)), key=lambda row: self._weigh(ranks[row], idx))) + 1
         for label, each in self.objects.items():
-            pixels, ranks = each.layer[idx].find_positive()
-            is_above = ranks > highest[pixels]
-            labels[pixels[is_above]], highest[pixels[is_above]] = label, ranks[is_above]
+            pixels, own = each.layer[idx].find_positive()
+            own = places[np.searchsorted(ranks, own)]
+            is_above = own > highest[pixels]
+            labels[pixels[is_above]], highest[pixels[is_above]] = label, own[is_above]
         return labels.reshape(self.shape[1:])
 
     def find_guessed(self, idx: int) -> np.ndarray:
@@ -137,17 +148,20 @@ class State:
             # Where a manual object is not yet shown, the user marks all of it.
             is_whole = label not in before and (label not in self.objects or self.objects[label].is_manual)
             state = state.edit_object(
-                idx, label, edited.labels == label, (named == label) | is_whole, edited.labels > 0
+                idx, label, edited.labels == label, (named == label) | is_whole, edited.labels
             )
+            state = state._show_others(label)
         return replace(state, histories={**self.histories, idx: (Runs.encode(edited.initial), edited.clicks)})
 
     def set_mask(self, idx: int, label: int, mask: np.ndarray) -> Self:
         """Return the state with the whole mask (H, W) of an object in a frame, which may be empty."""
         if label not in self.objects and not mask.any():
             return self
-        others = np.zeros_like(mask)
-        for key in self.objects.keys() - {label}:  # Unlike the shown masks, these depend on no propagation.
-            others |= self.objects[key].layer[idx].decode() >= STATED
+        others = np.zeros(mask.shape, np.int32)
+        for key in sorted(
+            self.objects.keys() - {label}
+        ):  # Unlike the shown masks, these depend on no propagation.
+            others[self.objects[key].layer[idx].decode() >= STATED] = key
         state = self.edit_object(idx, label, mask, np.ones_like(mask), others)
         return replace(state, histories={key: each for key, each in self.histories.items() if key != idx})
 
@@ -155,16 +169,18 @@ class State:
         self, idx: int, label: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray
     ) -> Self:
         """Return the state after `VideoObject.edit` of a new or an existing object."""
-        own = self.objects.get(label) or VideoObject(self.shape[0] * (Runs.encode(np.zeros_like(mask)),))
-        edited = own.edit(idx, self.n_edits + 1, mask, is_named, others)
-        return self._replace_objects({**self.objects, label: edited})
+        own = self.objects.get(label) or VideoObject(
+            len(self.steps), self.shape[0] * (Runs.encode(np.zeros_like(mask)),)
+        )
+        edited = own.edit(idx, len(self.steps), mask, is_named, others)
+        return self._replace_objects({**self.objects, label: edited}, idx)
 
     def add_found(self, tracks: Mapping[int, Sequence[Runs]]) -> Self:
         """Return the state with found objects, given the binary masks of each new label in all frames."""
-        objects, rank = dict(self.objects), CARRIED - self.n_edits - 1
+        objects, rank = dict(self.objects), CARRIED - len(self.steps) - 1
         for label, masks in tracks.items():
             layer = tuple(mask.select(1, rank) for mask in masks)
-            objects[label] = VideoObject(layer, found=layer)
+            objects[label] = VideoObject(len(self.steps), layer, found=layer)
         return self._replace_objects(objects)
 
     def remove(self, label: int) -> Self:
@@ -174,14 +190,33 @@ class State:
     def merge(self, label: int, into: int) -> Self:
         """Return the state in which two objects are the parts of one."""
         parts = self.objects[into], self.objects[label]
-        merged = VideoObject(
-            unite(parts), parts=parts, is_propagated=all(part.is_propagated for part in parts)
-        )
+        number, is_propagated = max(part.number for part in parts), all(part.is_propagated for part in parts)
+        merged = VideoObject(number, unite(parts), parts=parts, is_propagated=is_propagated)
         return self._replace_objects({**self.remove(label).objects, into: merged})
 
-    def _replace_objects(self, objects: Mapping[int, VideoObject]) -> Self:
+    def _show_others(self, label: int) -> Self:
+        """Return the state in which all keyframes of an object know the other objects as they are shown."""
+        own = self.objects[label]
+        shown = {idx: self.labels(idx) for idx in {edit.frame for edit in own.edits}}
+        others = {idx: Runs.encode(labels * (labels != label)) for idx, labels in shown.items()}
+        edits = tuple(replace(edit, others=others[edit.frame]) for edit in own.edits)
+        return replace(self, objects={**self.objects, label: replace(own, edits=edits)})
+
+    def _weigh(self, rank: int, idx: int) -> tuple[int, ...]:
+        """Return a key by which the highest claim to a pixel of a frame wins.
+
+        A carried edit outranks those that were made without one of the objects, because it may split that
+        object off. Among the others, the nearest edit wins, and then the latest one.
+        """
+        if not CARRIED <= rank < STATED:
+            return (rank,)
+        step = self.steps[rank - CARRIED]
+        return CARRIED, step.newest, -abs(step.frame - idx), rank
+
+    def _replace_objects(self, objects: Mapping[int, VideoObject], idx: int = 0) -> Self:
+        step = Step(idx, max((each.number for each in objects.values()), default=0))
         highest = max([self.highest_label, *objects])
-        return replace(self, objects=objects, n_edits=self.n_edits + 1, highest_label=highest, histories={})
+        return replace(self, objects=objects, steps=(*self.steps, step), highest_label=highest, histories={})
 
 
 def is_stated(ranks: np.ndarray) -> np.ndarray:

@@ -30,7 +30,7 @@ from lib.video.annotation.mask_folder import (
     read_json,
 )
 from lib.video.annotation.runs import Runs
-from lib.video.annotation.state import MAX_LABEL, Edit, State, VideoObject
+from lib.video.annotation.state import MAX_LABEL, Edit, State, Step, VideoObject
 from lib.video.discovery.objects import StageProgress
 
 _RGB = np.array([2**16, 2**8, 1])  # It turns a color into one number.
@@ -42,7 +42,7 @@ def write_state(
     """Write a propagated state. `options` are the arguments of `VideoSource` that `load` should use again."""
     keyframes = ((idx, Keyframe(state.labels(idx), state.find_guessed(idx))) for idx in state.keyframes)
     results = zip(folder.video.read(), map(state.labels, range(state.shape[0])), strict=True)
-    edits = _to_json(state) if state.keyframes or state.n_edits > 1 else None
+    edits = _to_json(state) if state.keyframes or len(state.steps) > 1 else None
     with own_folder(folder.folder):
         watched = progress("writing the masks", results, state.shape[0])
         folder.write(watched, choose_format(state.highest_label), keyframes, edits=edits, options=options)
@@ -73,7 +73,7 @@ def identify_state(state: State) -> str:
     def describe(own: VideoObject) -> list:
         return [[(edit.frame, edit.ranks) for edit in own.edits], *map(describe, own.parts)]
 
-    edits = state.n_edits, {label: describe(own) for label, own in state.objects.items()}
+    edits = state.steps, {label: describe(own) for label, own in state.objects.items()}
     return hashlib.sha256(repr(edits).encode()).hexdigest()
 
 
@@ -94,6 +94,7 @@ def _to_json(state: State) -> dict[str, Any]:
 
     def convert(own: VideoObject) -> dict[str, Any]:
         return {
+            "number": own.number,
             "edits": [
                 {
                     "frame": each.frame,
@@ -111,7 +112,7 @@ def _to_json(state: State) -> dict[str, Any]:
     return {
         "software": BLANK_SEAL,
         "id": identify_state(state),
-        "n_edits": state.n_edits,
+        "steps": state.steps,
         "highest_label": state.highest_label,
         "objects": {label: convert(own) for label, own in state.objects.items()},
         "maps": [" ".join(map(str, runs.table.ravel().tolist())) for runs in maps],
@@ -131,10 +132,11 @@ def _from_json(stored: Mapping[str, Any], shape: tuple[int, int, int]) -> State:
         )
         if len(layer) != shape[0] or any(edit.frame not in range(shape[0]) for edit in edits):
             raise InputError(f"has an object that does not fit a video of {shape[0]} frames")
-        return VideoObject(layer, found, tuple(map(convert, own["parts"])), edits)
+        return VideoObject(int(own["number"]), layer, found, tuple(map(convert, own["parts"])), edits)
 
+    steps = tuple(Step(*map(int, each)) for each in stored["steps"])
     objects = {int(label): convert(own) for label, own in stored["objects"].items()}
-    return State(shape, objects, int(stored["n_edits"]), int(stored["highest_label"]))
+    return State(shape, objects, steps, int(stored["highest_label"]))
 
 
 def _read_tracks(files: list[Path], keyframes: list[Path], shape: tuple[int, int, int]) -> State:
@@ -150,7 +152,7 @@ def _read_tracks(files: list[Path], keyframes: list[Path], shape: tuple[int, int
             shown, stated = state.labels(idx), _read_mask(file, shape, colors) * ~is_guessed
             for label in state.objects:
                 state = state.edit_object(
-                    idx, label, shown == label, (shown == label) & (stated == label), shown > 0
+                    idx, label, shown == label, (shown == label) & (stated == label), shown
                 )
     return replace(
         state, objects={label: replace(own, is_propagated=True) for label, own in state.objects.items()}
