@@ -1,5 +1,6 @@
 """The demo page: its server as a program, used by other programs and in a real browser."""
 
+import json
 import os
 import re
 import shlex
@@ -657,6 +658,58 @@ def test_one_button_adds_the_moving_objects_to_the_annotations(page, tmp_path):
         assert (tmp_path / button / "class_names.txt").read_text().split() == ["_background_", "object"]
         browser.press("Undo")
         browser.wait_for("4 masks of object 1, object 2.")
+
+
+def test_a_download_is_continued_and_a_double_click_deletes_one_object(page, tmp_path):
+    frames, _ = make_two_disks(4)
+    browser = Browser(page, 1280, 720)
+    browser.upload_video(frames, tmp_path / "clip.mp4")
+    browser.wait_for("Click an object.")
+    browser.press("Find moving objects")
+    browser.wait_for("4 masks of object 1, object 2.")
+    page.get_by_label("Name").fill("Boeing 747")
+    page.get_by_label("Name").press("Enter")
+    browser.wait_for("4 masks of object 1, Boeing 747.")
+    saved = browser.download_masks(tmp_path / "saved")
+    browser.press("Clear all frames")
+    browser.wait_for("Click an object.")
+    with page.expect_file_chooser() as opened:
+        browser.press("Load a download")
+    opened.value.set_files(shutil.make_archive(tmp_path / "work", "zip", tmp_path / "saved"))
+    browser.wait_for("4 masks of object 1, Boeing 747.")
+    page.locator("#delete").dblclick()
+    browser.press("Propagate")
+    browser.wait_for("4 masks of Boeing 747.")
+    np.testing.assert_array_equal(browser.download_masks(tmp_path / "later"), saved * (saved == 2))
+
+
+def test_the_chosen_format_and_merge_target_hold_and_a_cutout_saves_no_work(page, tmp_path):
+    browser = Browser(page, 1366, 768)
+    browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
+    for x, y in (30, 30), (130, 68), (130, 20):
+        page.keyboard.press("n")
+        browser.click(x / 160, y / 96)
+    browser.wait_for("200 superpixels, object 1, object 2, object 3")
+    browser.choose("Object to merge into")
+    page.get_by_role("option", name="object 2").click()
+    page.get_by_label("Name").fill("Boeing 747")
+    page.get_by_label("Name").press("Enter")
+    browser.wait_for("200 superpixels, object 1, object 2, Boeing 747")
+    browser.expect(page.get_by_label("Object to merge into")).to_have_value("object 2")
+
+    browser.download("Objects: cut-out PNG", "--format cutout", tmp_path)
+    browser.agrees = False
+    page.get_by_role("button", name="Remove Image").first.click()
+    assert browser.questions == ["confirm"]
+    shapes = json.loads(browser.download("Objects: labelme", "--format labelme", tmp_path).read_text())[
+        "shapes"
+    ]
+    assert (shapes[2]["label"], shapes[2]["description"]) == ("Boeing", "Boeing 747")
+    browser.choose("File to download")
+    page.get_by_role("option", name="Objects: COCO").click()
+    with page.expect_download() as started:
+        page.evaluate("document.querySelector('button.download').click()")  # before the answer arrives
+    assert json.loads(started.value.path().read_text())["annotations"][2]["name"] == "Boeing 747"
 
 
 def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):

@@ -79,6 +79,14 @@ def edited(*edits):
     return visitor.marks
 
 
+def test_the_name_of_a_deleted_object_is_free():
+    marks = Marks(
+        clicks=tuple(Click(0, 0, CUT_OUT, name, WHOLE, SETTINGS) for name in ("dog", "cat")), name="cat"
+    )
+    renamed = marks.delete().rename("cat")
+    assert (renamed.names, renamed.numbered_clicks) == (["cat"], marks.delete().numbered_clicks)
+
+
 def test_the_state_does_not_need_gradio():
     program = "import sys, demo_app; sys.exit('gradio' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=cli.REPO_ROOT).returncode == 0

@@ -3,6 +3,7 @@
 The result never depends on an earlier propagation, which only saves the time for the unchanged objects.
 """
 
+import logging
 import math
 from collections.abc import Iterator
 from dataclasses import replace
@@ -28,6 +29,8 @@ from lib.video.annotation.state import (
 )
 from lib.video.discovery.objects import StageProgress
 
+logger = logging.getLogger(__name__)
+
 _MAX_GROWTH = 2  # A change that has grown by this factor has spread beyond its part, and is given up.
 _WHOLE = 0.9  # A removal of this fraction of an object applies to all of it.
 _MAX_GAP = 1 / 4  # widths of a removed object; fragments within this distance are removed with it
@@ -37,6 +40,11 @@ _SEAM = 5  # pixels; two masks of one boundary differ by less, so a thinner rema
 def propagate_edits(state: State, source: VideoSource, progress: StageProgress) -> State:
     """Return the state in which all edits have reached the other frames."""
     objects = {label: _propagate(each, source, progress) for label, each in state.objects.items()}
+    for label, own in objects.items():
+        shown = {idx for idx, ranks in enumerate(own.layer) if ranks.area}
+        is_lost = own.is_manual and shown == own.keyframes and len(shown) < len(own.layer)
+        if is_lost and own is not state.objects[label]:
+            logger.warning("object %d is lost outside its keyframes; it may be too small or too thin", label)
     return replace(state, objects=objects, histories={})
 
 
@@ -75,7 +83,7 @@ def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progr
     layer = len(own.layer) * [Runs.encode(np.zeros(own.layer[0].shape, bool))]
     if numbers := {idx: ranks.max() % CARRIED for idx, ranks in keyframes.items() if ranks.max() > 0}:
         masks = {idx: (ranks > 0).astype(np.int32) for idx, ranks in keyframes.items()}
-        for edit in {edit.frame: edit for edit in own.edits}.values():
+        for edit in {edit.frame: edit for edit in own.edits}.values():  # The object has the value 1.
             others = edit.others.decode()
             masks[edit.frame] = np.where(others > 0, others + 1, masks[edit.frame])
         guessed = {idx: ~is_stated(ranks) for idx, ranks in keyframes.items()}

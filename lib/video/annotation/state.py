@@ -17,8 +17,7 @@ from lib.video.annotation.runs import Runs
 MAX_LABEL = 2**16 - 1
 
 # A pixel of a layer has one of these ranks, or 0 if it is not a part of the object. The number of its step is
-# added to `CARRIED` and `STATED`. It is subtracted from `CARRIED` for a search, so that found objects lie below
-# all earlier and later ones.
+# added to `CARRIED` and `STATED`. A search subtracts it from `CARRIED`, so found objects lie below the rest.
 DENIED = -1  # The user has stated that the pixel is not a part of the object.
 CARRIED = 100_000_000  # The pixel comes from the edit of another frame.
 STATED = 2 * CARRIED  # The user has given the pixel to the object.
@@ -31,7 +30,7 @@ class Step(NamedTuple):
     """The circumstances of an edit, which decide between overlapping objects."""
 
     frame: int
-    newest: int  # the number of the step that has added the newest object
+    n_added: int  # how often objects have been added, up to and including this step
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +49,6 @@ class Edit:
 class VideoObject:
     """An object, which starts from a found track, from the objects that were merged, or from nothing."""
 
-    number: int  # of the step that has added it
     layer: Layer  # as of the last propagation, with the later edits in their own frames
     found: Layer = ()
     parts: tuple["VideoObject", ...] = ()
@@ -70,18 +68,15 @@ class VideoObject:
     def edit(self, idx: int, number: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray) -> Self:
         """Return the object with a mask (H, W) in a frame, of which the user has stated the named pixels."""
         ranks = np.select([is_named & mask, is_named, mask], [STATED + number, DENIED, CARRIED + number])
-        layer = list(self.layer)
-        before = layer[idx].decode()
-        layer[idx] = Runs.encode(
-            keep_stated(before, ranks) if self.is_manual else np.where(is_named, ranks, before)
-        )
-        edits = list(self.edits)
+        before, edits = self.layer[idx].decode(), list(self.edits)
+        after = keep_stated(before, ranks) if self.is_manual else np.where(is_named, ranks, before)
+        layer = (*self.layer[:idx], Runs.encode(after), *self.layer[idx + 1 :])
         if is_named.all():
             edits = [edit for edit in edits if edit.frame != idx]
         elif edits and edits[-1].frame == idx:  # Successive clicks are followed as one correction.
             ranks = keep_stated(edits.pop().ranks.decode(), ranks)
         edits.append(Edit(idx, number, Runs.encode(ranks), Runs.encode(others * ~mask)))
-        return replace(self, layer=tuple(layer), edits=tuple(edits), is_propagated=False)
+        return replace(self, layer=layer, edits=tuple(edits), is_propagated=False)
 
     def outdate(self) -> Self:
         """Return the object as if it had never been propagated."""
@@ -113,12 +108,13 @@ class State:
         """Return the labels of a frame, (H, W) int32."""
         labels, highest = np.zeros((2, self.shape[1] * self.shape[2]), np.int32)
         ranks = sorted({rank for each in self.objects.values() for rank in each.layer[idx].table[0].tolist()})
-        places = np.argsort(sorted(range(len(ranks)), key=lambda row: self._weigh(ranks[row], idx))) + 1
+        ascending = sorted(ranks, key=lambda rank: self._weigh(rank, idx))
+        heights = np.array([ascending.index(rank) + 1 for rank in ranks])
         for label, each in self.objects.items():
-            pixels, own = each.layer[idx].find_positive()
-            own = places[np.searchsorted(ranks, own)]
-            is_above = own > highest[pixels]
-            labels[pixels[is_above]], highest[pixels[is_above]] = label, own[is_above]
+            pixels, own_ranks = each.layer[idx].find_positive()
+            own_heights = heights[np.searchsorted(ranks, own_ranks)]
+            is_above = own_heights > highest[pixels]
+            labels[pixels[is_above]], highest[pixels[is_above]] = label, own_heights[is_above]
         return labels.reshape(self.shape[1:])
 
     def find_guessed(self, idx: int) -> np.ndarray:
@@ -147,20 +143,16 @@ class State:
         for label in np.unique(named[named > 0]).tolist():
             # Where a manual object is not yet shown, the user marks all of it.
             is_whole = label not in before and (label not in self.objects or self.objects[label].is_manual)
-            state = state.edit_object(
-                idx, label, edited.labels == label, (named == label) | is_whole, edited.labels
-            )
-            state = state._show_others(label)
+            mask, is_named = edited.labels == label, (named == label) | is_whole
+            state = state.edit_object(idx, label, mask, is_named, edited.labels)._show_others(label)
         return replace(state, histories={**self.histories, idx: (Runs.encode(edited.initial), edited.clicks)})
 
     def set_mask(self, idx: int, label: int, mask: np.ndarray) -> Self:
         """Return the state with the whole mask (H, W) of an object in a frame, which may be empty."""
         if label not in self.objects and not mask.any():
             return self
-        others = np.zeros(mask.shape, np.int32)
-        for key in sorted(
-            self.objects.keys() - {label}
-        ):  # Unlike the shown masks, these depend on no propagation.
+        others = np.zeros(mask.shape, np.int32)  # Unlike the shown masks, these depend on no propagation.
+        for key in sorted(self.objects.keys() - {label}):
             others[self.objects[key].layer[idx].decode() >= STATED] = key
         state = self.edit_object(idx, label, mask, np.ones_like(mask), others)
         return replace(state, histories={key: each for key, each in self.histories.items() if key != idx})
@@ -169,9 +161,7 @@ class State:
         self, idx: int, label: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray
     ) -> Self:
         """Return the state after `VideoObject.edit` of a new or an existing object."""
-        own = self.objects.get(label) or VideoObject(
-            len(self.steps), self.shape[0] * (Runs.encode(np.zeros_like(mask)),)
-        )
+        own = self.objects.get(label) or VideoObject(self.shape[0] * (Runs.encode(np.zeros_like(mask)),))
         edited = own.edit(idx, len(self.steps), mask, is_named, others)
         return self._replace_objects({**self.objects, label: edited}, idx)
 
@@ -180,7 +170,7 @@ class State:
         objects, rank = dict(self.objects), CARRIED - len(self.steps) - 1
         for label, masks in tracks.items():
             layer = tuple(mask.select(1, rank) for mask in masks)
-            objects[label] = VideoObject(len(self.steps), layer, found=layer)
+            objects[label] = VideoObject(layer, found=layer)
         return self._replace_objects(objects)
 
     def remove(self, label: int) -> Self:
@@ -190,8 +180,8 @@ class State:
     def merge(self, label: int, into: int) -> Self:
         """Return the state in which two objects are the parts of one."""
         parts = self.objects[into], self.objects[label]
-        number, is_propagated = max(part.number for part in parts), all(part.is_propagated for part in parts)
-        merged = VideoObject(number, unite(parts), parts=parts, is_propagated=is_propagated)
+        is_propagated = all(part.is_propagated for part in parts)
+        merged = VideoObject(unite(parts), parts=parts, is_propagated=is_propagated)
         return self._replace_objects({**self.remove(label).objects, into: merged})
 
     def _show_others(self, label: int) -> Self:
@@ -205,16 +195,17 @@ class State:
     def _weigh(self, rank: int, idx: int) -> tuple[int, ...]:
         """Return a key by which the highest claim to a pixel of a frame wins.
 
-        A carried edit outranks those that were made without one of the objects, because it may split that
-        object off. Among the others, the nearest edit wins, and then the latest one.
+        A carried edit outranks those from before an object was added, because a new object may be split off
+        an older one. Among the others, the nearest edit wins, and then the latest one.
         """
         if not CARRIED <= rank < STATED:
             return (rank,)
         step = self.steps[rank - CARRIED]
-        return CARRIED, step.newest, -abs(step.frame - idx), rank
+        return CARRIED, step.n_added, -abs(step.frame - idx), rank
 
     def _replace_objects(self, objects: Mapping[int, VideoObject], idx: int = 0) -> Self:
-        step = Step(idx, max((each.number for each in objects.values()), default=0))
+        n_added = self.steps[-1].n_added if self.steps else 0
+        step = Step(idx, n_added + (len(objects) > len(self.objects)))
         highest = max([self.highest_label, *objects])
         return replace(self, objects=objects, steps=(*self.steps, step), highest_label=highest, histories={})
 

@@ -30,7 +30,7 @@ from lib.video.annotation.mask_folder import (
     read_json,
 )
 from lib.video.annotation.runs import Runs
-from lib.video.annotation.state import MAX_LABEL, Edit, State, Step, VideoObject
+from lib.video.annotation.state import CARRIED, MAX_LABEL, Edit, State, Step, VideoObject
 from lib.video.discovery.objects import StageProgress
 
 _RGB = np.array([2**16, 2**8, 1])  # It turns a color into one number.
@@ -94,16 +94,7 @@ def _to_json(state: State) -> dict[str, Any]:
 
     def convert(own: VideoObject) -> dict[str, Any]:
         return {
-            "number": own.number,
-            "edits": [
-                {
-                    "frame": each.frame,
-                    "number": each.number,
-                    "ranks": refer(each.ranks),
-                    "others": refer(each.others),
-                }
-                for each in own.edits
-            ],
+            "edits": [[each.frame, each.number, refer(each.ranks), refer(each.others)] for each in own.edits],
             "parts": [*map(convert, own.parts)],
             "found": [*map(refer, own.found)],
             "layer": [*map(refer, own.layer)],
@@ -121,20 +112,20 @@ def _to_json(state: State) -> dict[str, Any]:
 
 def _from_json(stored: Mapping[str, Any], shape: tuple[int, int, int]) -> State:
     maps = [Runs(np.array(text.split(), np.int32).tobytes(), shape[1:]) for text in stored["maps"]]
-    if any(runs.table[1].min() < 1 or runs.table[1].sum() != shape[1] * shape[2] for runs in maps):
-        raise InputError(f"has a map that does not fit frames of {size_text(shape[1:])} pixels")
+    steps = tuple(Step(*map(int, each)) for each in stored["steps"])
+    for values, lengths in (runs.table for runs in maps):
+        if lengths.min() < 1 or lengths.sum() != shape[1] * shape[2]:
+            raise InputError(f"has a map that does not fit frames of {size_text(shape[1:])} pixels")
+        if np.any(values[values >= CARRIED] % CARRIED >= len(steps)):
+            raise InputError("has a map that refers to a missing step")
 
     def convert(own: Mapping[str, Any]) -> VideoObject:
         layer, found = (tuple(maps[idx] for idx in own[key]) for key in ("layer", "found"))
-        edits = tuple(
-            Edit(each["frame"], each["number"], maps[each["ranks"]], maps[each["others"]])
-            for each in own["edits"]
-        )
+        edits = tuple(Edit(idx, step, maps[ranks], maps[others]) for idx, step, ranks, others in own["edits"])
         if len(layer) != shape[0] or any(edit.frame not in range(shape[0]) for edit in edits):
             raise InputError(f"has an object that does not fit a video of {shape[0]} frames")
-        return VideoObject(int(own["number"]), layer, found, tuple(map(convert, own["parts"])), edits)
+        return VideoObject(layer, found, tuple(map(convert, own["parts"])), edits)
 
-    steps = tuple(Step(*map(int, each)) for each in stored["steps"])
     objects = {int(label): convert(own) for label, own in stored["objects"].items()}
     return State(shape, objects, steps, int(stored["highest_label"]))
 
@@ -144,19 +135,16 @@ def _read_tracks(files: list[Path], keyframes: list[Path], shape: tuple[int, int
     colors: dict[int, int] = {}
     masks = [Runs.encode(_read_mask(file, shape, colors)) for file in files]
     labels = np.unique(np.concatenate([mask.table[0] for mask in masks])).tolist()
-    state = State(shape).add_found(
-        {label: [mask.select(label, 1) for mask in masks] for label in labels if label}
-    )
+    tracks = {label: [mask.select(label, 1) for mask in masks] for label in labels if label}
+    state = State(shape).add_found(tracks)
     for idx, file in enumerate(keyframes):
         if (is_guessed := read_guessed(file)) is not None:
-            shown, stated = state.labels(idx), _read_mask(file, shape, colors) * ~is_guessed
-            for label in state.objects:
-                state = state.edit_object(
-                    idx, label, shown == label, (shown == label) & (stated == label), shown
-                )
-    return replace(
-        state, objects={label: replace(own, is_propagated=True) for label, own in state.objects.items()}
-    )
+            shown = state.labels(idx)
+            stated = shown * (_read_mask(file, shape, colors) == shown) * ~is_guessed
+            for label in tracks:
+                state = state.edit_object(idx, label, shown == label, stated == label, shown)
+    objects = {label: replace(own, is_propagated=True) for label, own in state.objects.items()}
+    return replace(state, objects=objects)
 
 
 def _read_mask(file: Path, shape: tuple[int, int, int], colors: dict[int, int]) -> np.ndarray:
@@ -164,9 +152,7 @@ def _read_mask(file: Path, shape: tuple[int, int, int], colors: dict[int, int]) 
     with named_errors(file, "mask"), Image.open(file) as image:
         mask = np.asarray(image).astype(np.int32)
         if mask.shape[:2] != shape[1:]:
-            raise InputError(
-                f"has {size_text(mask.shape[:2])} pixels, but the video has {size_text(shape[1:])}"
-            )
+            raise InputError(f"does not have the {size_text(shape[1:])} pixels of the video")
         if mask.ndim == 3:
             values, inverse = np.unique(mask[..., :3] @ _RGB, return_inverse=True)
             labels = [value and colors.setdefault(value, len(colors) + 1) for value in values.tolist()]

@@ -117,6 +117,27 @@ def test_an_object_can_take_back_what_another_one_hides(shared, is_found):
     assert [masks[idx, 24, 30 + 3 * idx] for idx in (0, 5, 6)] == [9, disk, disk]
 
 
+def test_a_manual_object_can_be_split_in_a_later_frame(empty):
+    empty.add_mask(0, TRUTH[0] == 1, 1)
+    empty.add_mask(6, THINGS[3][6], 2)
+    assert [mask[24, 30 + 3 * idx] for idx, mask in enumerate(empty.propagate())] == [1, 2, 2, 2, 2, 2, 2]
+
+
+def test_a_correction_outlasts_a_later_edit_of_the_other_object(empty):
+    empty.add_mask(0, TRUTH[0] == 1, 1)
+    empty.add_mask(5, TRUTH[5] == 2, 2)
+    empty.add_mask(5, (TRUTH[5] == 2) | THINGS[3][5], 2)
+    empty.add_mask(1, TRUTH[1] == 1, 1)
+    assert [mask[24, 30 + 3 * idx] for idx, mask in enumerate(empty.propagate())][4:] == [2, 2, 2]
+
+
+def test_an_object_that_is_too_small_is_named(empty, caplog):
+    empty.add_mask(0, np.pad([[True]], ((30, 65), (30, 129))), 7)
+    empty.add_mask(0, TRUTH[0] == 2, 8)
+    empty.propagate()
+    assert ["object 7 is lost" in caplog.text, "object 8" in caplog.text] == [True, False]
+
+
 def test_an_erased_object_ends_whatever_was_edited_later(empty):
     empty.add_mask(0, TRUTH[0] == 1, 1)
     empty.propagate()
