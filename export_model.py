@@ -44,7 +44,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> tuple[int, int, float]:
     args = build_parser().parse_args(argv)
-    check_outputs([Output(args.out, "out", is_any_file)], [args.weights])
+    check_outputs([Output(args.out, "out", is_any_file)], [Path(args.weights)])
     return export_model(load_model(args.weights), args.out, inherit_training_data([args.weights]))
 
 

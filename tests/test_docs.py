@@ -225,7 +225,8 @@ def test_figures_in_the_readme_are_those_of_the_results():
     text = re.sub(r"\]\([^)]*\)|Python 3\.\d+", "", TEXTS["README.md"])
     figures = set(re.findall(r"\d\.\d{2,}", text))
     assert len(figures) >= 4
-    assert figures - set(re.findall(r"\d\.\d+", TEXTS["docs/results.md"])) == set()
+    published = TEXTS["docs/results.md"] + TEXTS["trained_models/README.md"]
+    assert figures - set(re.findall(r"\d\.\d+", published)) == set()
 
 
 def test_pretrained_models_are_listed_with_their_sizes():

@@ -14,7 +14,7 @@ import train_optflow_composite_model
 from helpers import fails_with
 from lib.datasets.backgrounds import doubt_background
 from lib.datasets.folder import FolderDataset
-from lib.files.marks import mark_keyframe
+from lib.files.marks import PARTIAL, mark_mask
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from scenes import make_scene
@@ -153,7 +153,7 @@ def test_the_object_iou_is_empty_unless_the_background_is_known(caplog):
 def test_the_missing_objects_of_a_partial_keyframe_are_not_background():
     write_videos(a=2 * [DISK])
     mask = Image.fromarray(np.uint8(DISK))
-    marks = mark_keyframe(mask, np.zeros(DISK.shape, bool), is_partial=True)
+    marks = mark_mask(mask, PARTIAL)
     mask.save("data/masks/a/00000.png", pnginfo=marks)
     assert FolderDataset(Path("data")).image_names == ["images/a/00001"]
     mask.save("data/masks/a/00001.png", pnginfo=marks)

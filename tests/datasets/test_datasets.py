@@ -232,12 +232,11 @@ def test_images_of_own_datasets_are_checked(changes, message):
         check_image(image._replace(**changes))
 
 
-def test_a_single_image_trains_and_validates(tmp_path, caplog):
+def test_a_single_image_trains_and_does_not_validate(tmp_path):
     image_rgb, labels = make_quadrants()
     Image.fromarray(image_rgb).save(tmp_path / "a.jpg")
     Image.fromarray(labels.astype(np.uint8)).save(tmp_path / "a.png")
-    assert [len(part) for part in separate(*hold_out(FolderDataset(tmp_path), "auto"))[:2]] == [1, 1]
-    assert "the result may be optimistic" in caplog.text
+    assert [len(part) for part in separate(*hold_out(FolderDataset(tmp_path), "auto"))[:2]] == [1, 0]
 
 
 def test_the_splits_of_davis_2016_have_only_its_videos(tmp_path):
