@@ -163,7 +163,7 @@ class Widgets:
             self.frame = gr.Slider(0, 1, 0, step=1, label="Frame", buttons=[], scale=4, elem_id="frame")
             self.propagate = gr.Button("Propagate", variant="primary", min_width=120)
             self.find = gr.Button("Find moving objects", min_width=120)
-            self.load = gr.UploadButton("Load a download", file_types=[".zip"], min_width=120, elem_id="load")
+            self.load = gr.UploadButton("Load saved work", file_types=[".zip"], min_width=120, elem_id="load")
             self.cancel = gr.Button("Cancel", variant="stop", min_width=120, visible=False)
 
     def _add_outputs(self, gr: Any) -> None:

@@ -36,7 +36,7 @@ def open_within_limits(path: Path, max_megapixels: float) -> Video:
     if not path.is_file():
         raise missing_path(path, "video file")
     if path.suffix.lower() == ".zip":
-        raise InputError(f'{path.name} is not a video; open its video, and then press "Load a download"')
+        raise InputError(f'{path.name} is not a video; open its video, and then press "Load saved work"')
     # `open_video` decodes every frame, which takes minutes for a film. Counting packets rejects it at once.
     av = need("av", NEEDS_AV)
     with (

@@ -208,7 +208,7 @@ def test_the_files_of_an_open_page_outlast_their_lifetime(server_folder, tmp_pat
 def test_the_advice_on_training_follows_the_input():
     client = gradio_client.Client(ADDRESS, verbose=False)
     assert "--data_root videos --flow" in client.predict("RGB + flow", api_name="/describe_training")
-    assert "--recipe adapt" in client.predict("RGB", api_name="/describe_training")
+    assert "train_base_model.py --data_root data" in client.predict("RGB", api_name="/describe_training")
 
 
 @pytest.fixture(scope="module")
@@ -401,7 +401,7 @@ def test_negative_clicks_and_keys(page):
 
     def wait_for_clicks(*kinds):
         clicks = "".join(f"--click '{kind}:[^']*' " for kind in kinds)
-        browser.wait_for_command(f"small {clicks}--format")
+        browser.wait_for_command(f"base {clicks}--format")
 
     browser.click(0.4, 0.4)
     browser.click(0.1, 0.1, "right")
@@ -436,7 +436,7 @@ def test_events_within_one_frame_keep_their_order(page):
         }
     }""")
     clicks = (f"--click '{kind}:[0-9,]+:object {n}' " for n in (1, 2) for kind in ("positive", "negative"))
-    browser.wait_for_command(f"small {''.join(clicks)}--format")
+    browser.wait_for_command(f"base {''.join(clicks)}--format")
 
 
 def test_finished_objects_stay_when_the_settings_change(page, tmp_path):
@@ -674,7 +674,7 @@ def test_a_download_is_continued_and_a_double_click_deletes_one_object(page, tmp
     browser.press("Clear all frames")
     browser.wait_for("Click an object.")
     with page.expect_file_chooser() as opened:
-        browser.press("Load a download")
+        browser.press("Load saved work")
     opened.value.set_files(shutil.make_archive(tmp_path / "work", "zip", tmp_path / "saved"))
     browser.wait_for("4 masks of object 1, Boeing 747.")
     page.locator("#delete").dblclick()
