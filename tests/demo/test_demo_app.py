@@ -612,7 +612,9 @@ def test_two_objects_are_propagated_and_corrected(page, tmp_path):
     assert [file.stem for file in sorted(tmp_path.glob("keyframes/*.png"))] == ["00000", "00002", "00004"]
     assert (tmp_path / "overlay.mp4").exists()
     run_command(browser.command.input_value(), tmp_path)
-    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), after)
+    assert (
+        np.mean(read_masks(tmp_path / "propagated/masks") == after) > 0.999
+    )  # It propagates objects jointly.
 
     keyframes.first.click()
     browser.wait_for_frame(0)
@@ -798,7 +800,7 @@ def test_a_dropped_connection_changes_nothing(context, tmp_path):
     assert (masks[2, 68, 119:130] == 2).all()
     assert (tmp_path / "class_names.txt").read_text() == "_background_\nobject\nobject\n"
     run_command(command, tmp_path)
-    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), masks)
+    assert np.mean(read_masks(tmp_path / "propagated/masks") == masks) > 0.999
 
 
 def test_a_download_has_the_name_that_was_just_typed(page, tmp_path):

@@ -97,7 +97,8 @@ def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progr
 def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: StageProgress) -> Layer:
     """Return the layer of a found object after an edit. Only the parts that the edit names are followed."""
     before, stated, result = layer[edit.frame].decode(), edit.ranks.decode(), list(layer)
-    was_own, is_given, rank = before > 0, stated >= STATED, CARRIED + edit.number
+    was_own, is_given = before > 0, stated >= STATED
+    rank = edit.number + CARRIED * edit.takes  # A part of the background stays behind passing objects.
 
     def follow(part: np.ndarray, whole: np.ndarray) -> Track:
         key = Runs.encode(part), Runs.encode(whole & ~part)
@@ -110,7 +111,9 @@ def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: Stag
 
     def change(idx: int, mask: np.ndarray, new: int) -> None:
         ranks = result[idx].decode()
-        result[idx] = Runs.encode(np.where(mask & ~is_stated(ranks), new, ranks))
+        result[idx] = Runs.encode(
+            np.where(mask & ~is_stated(ranks), np.maximum(ranks, new) if new else 0, ranks)
+        )
 
     removed = was_own & (stated == DENIED)
     is_whole = bool(removed.sum() > _WHOLE * was_own.sum())
@@ -119,7 +122,7 @@ def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: Stag
     for idx, mask in _limit_addition(follow(is_given & ~was_own, stated > 0), edit.frame, layer):
         change(idx, _add_seams(mask, result[idx].decode() <= 0), rank)
     # These pixels were in the layer already, but another object may have hidden them.
-    for idx, mask in _limit_addition(follow(is_given & was_own, was_own), edit.frame, layer):
+    for idx, mask in _limit_addition(follow(is_given & was_own & edit.takes, was_own), edit.frame, layer):
         change(idx, mask & (result[idx].decode() > 0), rank)
     result[edit.frame] = Runs.encode(np.where(is_stated(stated), stated, before))
     return tuple(result)

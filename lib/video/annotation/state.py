@@ -18,6 +18,7 @@ MAX_LABEL = 2**16 - 1
 
 # A pixel of a layer has one of these ranks, or 0 if it is not a part of the object. The number of its step is
 # added to `CARRIED` and `STATED`. A search subtracts it from `CARRIED`, so found objects lie below the rest.
+# Lower still is a part that was taken from the background, whose rank is just the number of its step.
 DENIED = -1  # The user has stated that the pixel is not a part of the object.
 CARRIED = 100_000_000  # The pixel comes from the edit of another frame.
 STATED = 2 * CARRIED  # The user has given the pixel to the object.
@@ -41,6 +42,7 @@ class Edit:
     number: int
     ranks: Runs  # the object as the user saw it afterwards; only some of its pixels may be stated
     others: Runs  # the labels of the other objects, which keep a manual object from spreading to them
+    takes: bool  # True if it may have taken pixels from another object
     # The parts of this edit that have been followed, by their masks and their contexts.
     tracks: dict[tuple[Runs, Runs], Track] = field(default_factory=dict)
 
@@ -65,18 +67,19 @@ class VideoObject:
         """The frames in which the object or one of its parts was edited."""
         return {edit.frame for edit in self.edits}.union(*(part.keyframes for part in self.parts))
 
-    def edit(self, idx: int, number: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray) -> Self:
-        """Return the object with a mask (H, W) in a frame, of which the user has stated the named pixels."""
-        ranks = np.select([is_named & mask, is_named, mask], [STATED + number, DENIED, CARRIED + number])
+    def edit(self, edit: Edit) -> Self:
+        """Return the object with a further edit, which so far shows only in its own frame."""
+        idx, ranks = edit.frame, edit.ranks.decode()
         before, edits = self.layer[idx].decode(), list(self.edits)
-        after = keep_stated(before, ranks) if self.is_manual else np.where(is_named, ranks, before)
+        after = keep_stated(before, ranks) if self.is_manual else np.where(is_stated(ranks), ranks, before)
         layer = (*self.layer[:idx], Runs.encode(after), *self.layer[idx + 1 :])
-        if is_named.all():
-            edits = [edit for edit in edits if edit.frame != idx]
+        if is_stated(ranks).all():
+            edits = [each for each in edits if each.frame != idx]
         elif edits and edits[-1].frame == idx:  # Successive clicks are followed as one correction.
-            ranks = keep_stated(edits.pop().ranks.decode(), ranks)
-        edits.append(Edit(idx, number, Runs.encode(ranks), Runs.encode(others * ~mask)))
-        return replace(self, layer=layer, edits=tuple(edits), is_propagated=False)
+            last = edits.pop()
+            joined = Runs.encode(keep_stated(last.ranks.decode(), ranks))
+            edit = replace(edit, ranks=joined, takes=edit.takes or last.takes)
+        return replace(self, layer=layer, edits=(*edits, edit), is_propagated=False)
 
     def outdate(self) -> Self:
         """Return the object as if it had never been propagated."""
@@ -144,26 +147,34 @@ class State:
             # Where a manual object is not yet shown, the user marks all of it.
             is_whole = label not in before and (label not in self.objects or self.objects[label].is_manual)
             mask, is_named = edited.labels == label, (named == label) | is_whole
-            state = state.edit_object(idx, label, mask, is_named, edited.labels)._show_others(label)
+            takes = bool(before[mask & (named == label)].any())
+            state = state.edit_object(idx, label, mask, is_named, edited.labels, takes=takes)._show_others(
+                label
+            )
         return replace(state, histories={**self.histories, idx: (Runs.encode(edited.initial), edited.clicks)})
 
     def set_mask(self, idx: int, label: int, mask: np.ndarray) -> Self:
         """Return the state with the whole mask (H, W) of an object in a frame, which may be empty."""
         if label not in self.objects and not mask.any():
             return self
-        others = np.zeros(mask.shape, np.int32)  # Unlike the shown masks, these depend on no propagation.
+        # Nothing here may depend on a propagation, which changes the unstated pixels of edited objects.
+        others, takes = np.zeros(mask.shape, np.int32), False
         for key in sorted(self.objects.keys() - {label}):
-            others[self.objects[key].layer[idx].decode() >= STATED] = key
-        state = self.edit_object(idx, label, mask, np.ones_like(mask), others)
+            ranks = self.objects[key].layer[idx].decode()
+            others[ranks >= STATED] = key
+            takes |= bool(self.objects[key].keyframes or np.any(ranks[mask] > 0))
+        state = self.edit_object(idx, label, mask, np.ones_like(mask), others, takes=takes)
         return replace(state, histories={key: each for key, each in self.histories.items() if key != idx})
 
     def edit_object(
-        self, idx: int, label: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray
+        self, idx: int, label: int, mask: np.ndarray, is_named: np.ndarray, others: np.ndarray, *, takes: bool
     ) -> Self:
-        """Return the state after `VideoObject.edit` of a new or an existing object."""
+        """Return the state with an object's mask (H, W), of which the user has stated the named pixels."""
         own = self.objects.get(label) or VideoObject(self.shape[0] * (Runs.encode(np.zeros_like(mask)),))
-        edited = own.edit(idx, len(self.steps), mask, is_named, others)
-        return self._replace_objects({**self.objects, label: edited}, idx)
+        number = len(self.steps)
+        ranks = np.select([is_named & mask, is_named, mask], [STATED + number, DENIED, CARRIED + number])
+        edit = Edit(idx, number, Runs.encode(ranks), Runs.encode(others * ~mask), takes)
+        return self._replace_objects({**self.objects, label: own.edit(edit)}, idx)
 
     def add_found(self, tracks: Mapping[int, Sequence[Runs]]) -> Self:
         """Return the state with found objects, given the binary masks of each new label in all frames."""

@@ -94,7 +94,10 @@ def _to_json(state: State) -> dict[str, Any]:
 
     def convert(own: VideoObject) -> dict[str, Any]:
         return {
-            "edits": [[each.frame, each.number, refer(each.ranks), refer(each.others)] for each in own.edits],
+            "edits": [
+                [each.frame, each.number, refer(each.ranks), refer(each.others), each.takes]
+                for each in own.edits
+            ],
             "parts": [*map(convert, own.parts)],
             "found": [*map(refer, own.found)],
             "layer": [*map(refer, own.layer)],
@@ -121,7 +124,10 @@ def _from_json(stored: Mapping[str, Any], shape: tuple[int, int, int]) -> State:
 
     def convert(own: Mapping[str, Any]) -> VideoObject:
         layer, found = (tuple(maps[idx] for idx in own[key]) for key in ("layer", "found"))
-        edits = tuple(Edit(idx, step, maps[ranks], maps[others]) for idx, step, ranks, others in own["edits"])
+        edits = tuple(
+            Edit(idx, number, maps[ranks], maps[others], takes)
+            for idx, number, ranks, others, takes in own["edits"]
+        )
         if len(layer) != shape[0] or any(edit.frame not in range(shape[0]) for edit in edits):
             raise InputError(f"has an object that does not fit a video of {shape[0]} frames")
         return VideoObject(layer, found, tuple(map(convert, own["parts"])), edits)
@@ -142,7 +148,7 @@ def _read_tracks(files: list[Path], keyframes: list[Path], shape: tuple[int, int
             shown = state.labels(idx)
             stated = shown * (_read_mask(file, shape, colors) == shown) * ~is_guessed
             for label in tracks:
-                state = state.edit_object(idx, label, shown == label, stated == label, shown)
+                state = state.edit_object(idx, label, shown == label, stated == label, shown, takes=False)
     objects = {label: replace(own, is_propagated=True) for label, own in state.objects.items()}
     return replace(state, objects=objects)
 

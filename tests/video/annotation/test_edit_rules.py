@@ -117,6 +117,25 @@ def test_an_object_can_take_back_what_another_one_hides(shared, is_found):
     assert [masks[idx, 24, 30 + 3 * idx] for idx in (0, 5, 6)] == [9, disk, disk]
 
 
+@pytest.mark.parametrize(("added", "shown"), [(slice(20, 30), 2), (slice(10, 30), 1)])
+def test_an_added_part_covers_a_passing_object_only_if_it_was_taken_from_one(added, shown):
+    def draw(columns):
+        mask = np.zeros((10, 48), bool)
+        mask[:, columns] = True
+        return mask
+
+    class Source:
+        def follow(self, idx, part, *_):
+            return enumerate([part, part])
+
+    resting, passing = [slice(40, 48)] * 2, [slice(10, 20), slice(20, 30)]
+    tracks = {
+        label: [Runs.encode(draw(each)) for each in track] for label, track in ((1, resting), (2, passing))
+    }
+    state = State((2, 10, 48)).add_found(tracks).set_mask(0, 1, draw(resting[0]) | draw(added))
+    assert propagate_edits(state, Source(), None).labels(1)[5, 25] == shown
+
+
 def test_a_manual_object_can_be_split_in_a_later_frame(empty):
     empty.add_mask(0, TRUTH[0] == 1, 1)
     empty.add_mask(6, THINGS[3][6], 2)
