@@ -32,8 +32,8 @@ from lib.video.discovery.objects import StageProgress
 logger = logging.getLogger(__name__)
 
 _MAX_GROWTH = 2  # A change that has grown by this factor has spread beyond its part, and is given up.
-_WHOLE = 0.9  # A removal of this fraction of an object applies to all of it.
-_MAX_GAP = 1 / 4  # widths of a removed object; fragments within this distance are removed with it
+_WHOLE = 0.9  # A removal of this fraction of a separate piece applies to all of it.
+_MAX_GAP = 1 / 4  # widths of a removed part; fragments within this distance belong to one piece
 _SEAM = 5  # pixels; two masks of one boundary differ by less, so a thinner remainder is not a part
 
 
@@ -115,9 +115,7 @@ def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: Stag
             np.where(mask & ~is_stated(ranks), np.maximum(ranks, new) if new else 0, ranks)
         )
 
-    removed = was_own & (stated == DENIED)
-    is_whole = bool(removed.sum() > _WHOLE * was_own.sum())
-    for idx, mask in _limit_removal(follow(removed, was_own), edit.frame, layer, is_whole=is_whole):
+    for idx, mask in _limit_removal(follow(was_own & (stated == DENIED), was_own), edit.frame, layer):
         change(idx, mask, 0)
     for idx, mask in _limit_addition(follow(is_given & ~was_own, stated > 0), edit.frame, layer):
         change(idx, _add_seams(mask, result[idx].decode() <= 0), rank)
@@ -142,32 +140,33 @@ def _limit_addition(track: Track, start: int, layer: Layer) -> Iterator[tuple[in
         yield from ((idx, track[idx].decode() > 0) for idx in reached)
 
 
-def _limit_removal(
-    track: Track, start: int, layer: Layer, *, is_whole: bool
-) -> Iterator[tuple[int, np.ndarray]]:
+def _limit_removal(track: Track, start: int, layer: Layer) -> Iterator[tuple[int, np.ndarray]]:
     """Yield the masks of a removed part, until it is lost, spreads or meets an opposite edit.
 
-    Whatever resembles it after that is another thing. If it `is_whole`, it may approach and grow for as long
-    as it makes up most of its object, and it ends where the object does.
+    Whatever resembles it after that is another thing, and so is a part that dwindles and grows again.
+    A separate piece may approach and grow, but ends where the object lacks it or joins it to a larger one.
     """
+    if not track:
+        return
+    removed = track[start].decode() > 0
+    is_separate = removed.sum() > _WHOLE * _find_pieces(removed, layer[start]).sum()
     for frames in _split_sides(start, layer):
-        reached: list[int] = []
-        last_whole = start
+        reached: Track = {}
+        size = track[start].area
         for idx in takewhile(track.__contains__, frames):
             ranks, mask = layer[idx].decode(), track[idx].decode() > 0
             if _covers(ranks >= STATED, track[idx]):
-                reached = _keep_nearer(reached, start, idx)
+                reached = {key: reached[key] for key in _keep_nearer(list(reached), start, idx)}
                 break
-            if track[idx].area > _MAX_GROWTH * track[last_whole].area or (
-                is_whole and ranks[mask].max() <= 0
-            ):
+            if track[idx].area > _MAX_GROWTH * size:
                 break
-            if is_whole and abs(idx - last_whole) == 1 and _covers(mask, layer[idx]):
-                last_whole = idx
-            reached.append(idx)
-        for idx in reached:
-            complete = _add_fragments if abs(idx - start) <= abs(last_whole - start) else _add_seams
-            yield idx, complete(track[idx].decode() > 0, layer[idx].decode() > 0)
+            taken = Runs.encode(
+                _find_pieces(mask, layer[idx]) if is_separate else _add_seams(mask, ranks > 0)
+            )
+            if is_separate and not _covers(mask, taken):
+                break
+            reached[idx], size = taken, track[idx].area if is_separate else min(size, track[idx].area)
+        yield from ((idx, mask.decode() > 0) for idx, mask in reached.items())
 
 
 def _split_sides(start: int, layer: Layer) -> tuple[range, range]:
@@ -181,7 +180,7 @@ def _keep_nearer(frames: list[int], start: int, opposite: int) -> list[int]:
 
 
 def _covers(mask: np.ndarray, part: Runs) -> bool:
-    return bool(mask.take(part.find_positive()[0]).mean() > 1 / 2)
+    return bool(2 * mask.take(part.find_positive()[0]).sum() > part.area)
 
 
 def _add_seams(mask: np.ndarray, area: np.ndarray) -> np.ndarray:
@@ -191,8 +190,8 @@ def _add_seams(mask: np.ndarray, area: np.ndarray) -> np.ndarray:
     return mask | (rest & ~is_thick & ndimage.maximum_filter(mask, _SEAM))
 
 
-def _add_fragments(mask: np.ndarray, area: np.ndarray) -> np.ndarray:
-    """Return a mask with the clusters of an area that it mostly covers."""
-    clusters, _ = ndimage.label(ndimage.maximum_filter(area, math.ceil(_MAX_GAP * math.sqrt(mask.sum()))))
-    sizes, covered = np.bincount(clusters[area]), np.bincount(clusters[area], mask[area])
-    return mask | (area & np.isin(clusters, np.flatnonzero(2 * covered > sizes)))
+def _find_pieces(mask: np.ndarray, ranks: Runs) -> np.ndarray:
+    """Return the pieces of an object that a mask overlaps, each with the fragments around it."""
+    is_own, width = ranks.decode() > 0, math.sqrt(mask.sum())
+    pieces, _ = ndimage.label(ndimage.maximum_filter(is_own, math.ceil(_MAX_GAP * width)))
+    return is_own & np.isin(pieces, pieces[mask & is_own])

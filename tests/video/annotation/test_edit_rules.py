@@ -136,6 +136,16 @@ def test_an_added_part_covers_a_passing_object_only_if_it_was_taken_from_one(add
     assert propagate_edits(state, Source(), None).labels(1)[5, 25] == shown
 
 
+def test_a_removed_part_that_has_dwindled_does_not_return():
+    class Source:
+        def follow(self, *_):
+            return enumerate(np.tile(np.arange(48) < width, (10, 1)) for width in (16, 6, 16, 16))
+
+    state = State((4, 10, 48)).add_found({1: 4 * [Runs.encode(np.ones((10, 48), bool))]})
+    state = propagate_edits(state.set_mask(0, 1, np.tile(np.arange(48) >= 16, (10, 1))), Source(), None)
+    assert [state.labels(idx).sum() / 10 for idx in range(4)] == [32, 42, 48, 48]
+
+
 def test_a_manual_object_can_be_split_in_a_later_frame(empty):
     empty.add_mask(0, TRUTH[0] == 1, 1)
     empty.add_mask(6, THINGS[3][6], 2)
@@ -183,7 +193,7 @@ def test_a_merged_object_keeps_both_parts_after_a_correction(empty):
         ),  # The object ends, and another thing gets its label.
         ([8, 8, 8, 8, 8], [8, 8, 0, 8, 8], [0, 0, 8, 8, 8]),  # The removed thing is lost.
         ([8, 8, 30, 30, 30], [8, 8, 30, 30, 30], [0, 0, 30, 30, 30]),  # It jumps to a larger one.
-        ([8, 30, 40, 40, 40], [8, 12, 20, 30, 40], [0, 18, 40, 40, 40]),  # It spreads over a larger one.
+        ([8, 30, 40, 40, 40], [8, 12, 20, 30, 40], [0, 30, 40, 40, 40]),  # It meets a larger one.
         ([8, 12, 20, 30, 40], [8, 12, 20, 30, 40], [0, 0, 0, 0, 0]),  # It approaches.
     ],
 )
