@@ -5,19 +5,22 @@ import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from itertools import chain, pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
+from tqdm import tqdm
 
 from lib.files.videos import Video
-from lib.optflow.estimation import QUICK, estimate_direction
+from lib.optflow.estimation import NEEDS_OPENCV, QUICK, estimate_direction
 from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
 from lib.pipeline.encoding.motion import remove_camera_motion
 from lib.pipeline.preprocessing.scaling import to_uint8
-from lib.runtime.errors import InputError
-from lib.runtime.notices import log_once
+from lib.runtime.errors import InputError, need
+from lib.runtime.notices import hides_progress, log_once
 from lib.runtime.signals import stop_flag
+from lib.runtime.threads import Mapper
 
 logger = logging.getLogger(__name__)
 
@@ -68,19 +71,59 @@ class SpeedSurvey:
 
 def choose_frame_gaps(video: Video, settings: FlowSettings) -> FlowSettings:
     """Measure the speeds in each shot of a video, and return the settings with the gap of each frame."""
+
+    def read_usable() -> Iterator[np.ndarray]:
+        frames = tqdm(video.read(), "measuring the motion", len(video), leave=False, disable=hides_progress())
+        with suppress(InputError):  # An unusable frame is reported when it is segmented.
+            yield from map(to_uint8, frames)
+
     gaps: list[int] = []
-    step = min(math.ceil(len(video) / _N_SAMPLES), _MAX_SAMPLE_STEP)
-    for n_frames, samples in _sample_shots(video.read(), step, single_shot=settings.single_shot):
-        gap, moving = 1, [each.objects for each in samples if each.objects > _MIN_SPEED]
-        if moving:
-            camera = np.median([each.camera for each in samples])
-            limit = _MOVING_CAMERA_GAP if camera > _MOVING_CAMERA_SPEED else _MAX_GAP
-            gap = int(np.clip(_MAX_DISTANCE // max(np.median(moving), camera), 1, limit))
-        text = "%s: chose a frame gap of %d for frames %d to %d"
-        logger.info(text, video.name, gap, len(gaps), len(gaps) + n_frames - 1)
-        gaps += n_frames * [gap]
+    for gap, distances in survey_shots(read_usable(), len(video), map, single_shot=settings.single_shot):
+        log_gap(video.name, gap, range(len(gaps), len(gaps) + len(distances)))
+        gaps += len(distances) * [gap]
     gaps += (len(video) - len(gaps)) * [1]
     return settings._replace(frame_gap=max(gaps), chosen_gaps=gaps, chooses_gap=False)
+
+
+def log_gap(name: str, gap: int, shot: range) -> None:
+    """Log the gap that was chosen for a shot of a video."""
+    logger.info("%s: chose a frame gap of %d for frames %d to %d", name, gap, shot[0], shot[-1])
+
+
+def survey_shots(
+    frames: Iterable[np.ndarray],
+    n_frames: int,
+    mapper: Mapper,
+    *,
+    single_shot: bool,
+    with_distances: bool = False,
+) -> Iterator[tuple[int, list[float]]]:
+    """Yield the gap of each shot, and how far the objects or the camera have moved in each of its frames.
+
+    The frames are (H, W, 3), uint8. The distances are 0 unless they are requested.
+    """
+
+    def compare(pair: tuple[Any, np.ndarray]) -> tuple[np.ndarray, bool, float]:
+        previous, frame = pair
+        if previous is None or (not single_shot and _starts_shot(previous, frame)):
+            return frame, previous is not None, 0
+        return frame, False, _measure_distance(previous, frame) if with_distances else 0
+
+    step = min(math.ceil(n_frames / _N_SAMPLES), _MAX_SAMPLE_STEP)
+    recent: deque[np.ndarray] = deque(maxlen=SLOW_SPAN + 1)
+    distances, samples = list[float](), list[Speeds]()
+    for frame, starts_shot, distance in mapper(compare, pairwise(chain([None], frames))):
+        stop_flag.raise_if_set()
+        if starts_shot:
+            yield _choose_gap(samples), distances
+            recent.clear()
+            distances, samples = [], []
+        recent.append(frame)
+        if distances and (len(distances) - 1) % step == 0:
+            samples.append(Speeds(*np.multiply(_scale_of(frame), measure_speeds(recent))))
+        distances.append(distance)
+    if distances:
+        yield _choose_gap(samples), distances
 
 
 def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
@@ -91,26 +134,26 @@ def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
     return speeds._replace(objects=_compare_frames(frames[-1], frames[0]).objects / span)
 
 
-def _sample_shots(
-    frames: Iterable[np.ndarray], step: int, *, single_shot: bool
-) -> Iterator[tuple[int, list[Speeds]]]:
-    """Yield the number of frames of each shot, and the speeds in every `step`-th one."""
-    recent: deque[np.ndarray] = deque(maxlen=SLOW_SPAN + 1)
-    n_frames, samples = 0, list[Speeds]()
-    with suppress(InputError):  # An unusable frame is reported when it is segmented.
-        for frame in map(to_uint8, frames):
-            stop_flag.raise_if_set()
-            if recent and not single_shot and _starts_shot(recent[-1], frame):
-                yield n_frames, samples
-                recent.clear()
-                n_frames, samples = 0, []
-            recent.append(frame)
-            if n_frames and (n_frames - 1) % step == 0:
-                scale = min(1, math.sqrt(_N_PIXELS / frame[..., 0].size))
-                samples.append(Speeds(*np.multiply(scale, measure_speeds(recent))))
-            n_frames += 1
-    if n_frames:
-        yield n_frames, samples
+def _choose_gap(samples: Sequence[Speeds]) -> int:
+    moving = [each.objects for each in samples if each.objects > _MIN_SPEED]
+    if not moving:
+        return 1
+    camera = np.median([each.camera for each in samples])
+    limit = _MOVING_CAMERA_GAP if camera > _MOVING_CAMERA_SPEED else _MAX_GAP
+    return int(np.clip(_MAX_DISTANCE // max(np.median(moving), camera), 1, limit))
+
+
+def _scale_of(frame: np.ndarray) -> float:
+    return min(1, math.sqrt(_N_PIXELS / frame[..., 0].size))
+
+
+def _measure_distance(previous: np.ndarray, frame: np.ndarray) -> float:
+    """Return the higher speed of the objects and the camera, on thumbnails."""
+    cv2, scale = need("cv2", NEEDS_OPENCV), _scale_of(frame)
+    pair = [
+        cv2.resize(each, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA) for each in (previous, frame)
+    ]
+    return max(measure_speeds(pair))
 
 
 def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:

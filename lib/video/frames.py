@@ -88,7 +88,7 @@ def open_frames(
 
     Optical flow is read or estimated if it guides the model, or if the caller `needs_steps` between frames.
     """
-    images = _of_one_size(video.read_raw())
+    images = of_one_size(video.read_raw())
     first = next(images, None)
     if first is None:
         raise InputError("the video has no frame")
@@ -98,7 +98,7 @@ def open_frames(
         flow_settings = choose_frame_gaps(video, flow_settings)
     settings = flow_settings._replace(needs_steps=needs_steps) if needs_steps or is_guided else None
     with worker_threads(n_threads) as in_threads:
-        mapper = partial(_map_until_stopped, in_threads)
+        mapper = partial(map_until_stopped, in_threads)
         images = chain([first], images)
         frames = read_frames(video, images, files, settings, mapper)
         yield _skip_repeats(_complete_inputs(frames, is_guided=is_guided)), mapper
@@ -123,7 +123,7 @@ def read_frames(
     return _add_flow(inputs, StreamWindow(video, flow_settings, files.flow), mapper)
 
 
-def _map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
+def map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
     """Call `function` through `mapper`, and let a stop signal abandon the calls in progress."""
 
     def call(item: Any) -> Any:
@@ -133,7 +133,8 @@ def _map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: It
     return mapper(call, items)
 
 
-def _of_one_size(images: Iterable[RawImage]) -> Iterator[RawImage]:
+def of_one_size(images: Iterable[RawImage]) -> Iterator[RawImage]:
+    """Yield the frames, and raise an InputError if their size changes."""
     shape = None
     for idx, image in enumerate(images):
         if shape is not None and image.shape != shape:

@@ -29,6 +29,7 @@ from lib.runtime.errors import InputError
 from lib.video.tracks import count_overlaps
 
 Projection = Callable[[Tensor], Tensor]  # reduces the channels of the detector, as `Propagator.project` does
+StageProgress = Callable[[str, Iterable, int], Iterable]  # It wraps a loop, given its name and its length.
 
 
 @dataclass(frozen=True, eq=False)
@@ -46,7 +47,10 @@ class FrameRegions:
     contrast: tuple[Contrast, ...] | None  # with which the frame was scaled
     learned: np.ndarray | None = None  # (R, C): as `Superpixels.features`, if they were requested
     origins: bytes | None = None  # see `link_frames`; None in the first frame of a shot
-    is_repeat: bool = False
+    is_repeat: bool = False  # True if the frame has the regions of the previous one
+    # A graph may skip frames, which then count as repeats. These two numbers of frames ignore real repeats.
+    lag: int = 0  # since the frame that the regions belong to
+    duration: int = 1  # from that frame to the next one with its own regions
 
     @classmethod
     def from_stages(
@@ -159,9 +163,15 @@ class FrameRegions:
         return None if self.graph.contours is None else self.graph.contours / np.float32(255)
 
 
-def link_frames(previous: FrameRegions, frame: FrameRegions, step: np.ndarray) -> FrameRegions:
-    """Return a frame with its links along the flow `Frame.step`, and set the forward flow of `previous`."""
-    step = zero_unknown(average_blocks(step, frame.factor) / frame.factor)
+def link_frames(
+    previous: FrameRegions, frame: FrameRegions, step: np.ndarray, scale: float = 1
+) -> FrameRegions:
+    """Return a frame with its links along the flow `Frame.step`, and set the forward flow of `previous`.
+
+    The flow was estimated on frames that were downsampled by `scale`.
+    """
+    factor = round(frame.factor / scale)
+    step = zero_unknown(average_blocks(step, factor) / factor)
     forward, backward = step[..., :2], step[..., 2:]
     previous.forward[:] = average_maps(previous.graph, np.moveaxis(forward, -1, 0))
     means = average_maps(frame.graph, np.moveaxis(backward, -1, 0))

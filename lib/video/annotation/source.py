@@ -1,25 +1,28 @@
 """A video whose frame gaps, superpixels and graph are computed when they are first needed."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
+from numbers import Integral
 
 import numpy as np
 
 from lib.files.videos import Video
 from lib.optflow.settings import FlowSettings, FrameGap
-from lib.optflow.speed import choose_frame_gaps
 from lib.optflow.window import MAX_COPIES, FrameWindow
 from lib.pipeline.preprocessing.inputs import Inputs
-from lib.runtime.defaults import VOID
+from lib.runtime.defaults import DEFAULT_FRAME_STEP, VOID
+from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 from lib.video.discovery.motion import check_motion_channels
 from lib.video.discovery.objects import StageProgress
-from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, check_graph_size, default_flow
+from lib.video.linking import N_SPIXELS, default_flow, show_progress
+from lib.video.mask_graph import MaskGraph
 from lib.video.propagation.masks import measure_labels
-from lib.video.propagation.propagator import Propagator
+from lib.video.propagation.propagator import Propagator, load_propagator
+from lib.video.sampling import FrameSampler
+from lib.video.tracking import check_segmenter
 
 
 class VideoSource:
@@ -33,27 +36,22 @@ class VideoSource:
         *,
         single_shot: bool = False,
         frame_gap: FrameGap | None = None,
+        reduce: int | None = None,
+        frame_step: int = DEFAULT_FRAME_STEP,
     ) -> None:
-        self.segmenter, self.video, self._propagator = segmenter, video, propagator
+        check_segmenter(segmenter, N_SPIXELS)
+        for name, value in {"reduce": 1 if reduce is None else reduce, "frame_step": frame_step}.items():
+            if not isinstance(value, Integral) or value < 1:
+                raise InputError(f"must be a positive integer, got {value!r}", parameter=name)
+        self.segmenter, self.video, self._propagator = segmenter, video, propagator or load_propagator()
         self._flow = default_flow(segmenter, frame_gap)._replace(single_shot=single_shot)
-        self._graph: LinkedVideo | None = None
+        self._sampler = FrameSampler(segmenter, video, self._flow, self._propagator, reduce, frame_step)
         self._latest: tuple[tuple[int, int], Superpixels] | None = None
 
-    def connect(self, progress: StageProgress) -> LinkedVideo:
-        """Return the graph of the video."""
-        if self._graph is None:
-            check_graph_size(self.segmenter, self.video)  # The survey of the speeds reads all frames.
-            flow = self._choose_gaps()
-            self._graph = LinkedVideo(
-                self.segmenter,
-                self.video,
-                FrameFiles(),
-                flow,
-                propagator=self._propagator,
-                single_shot=flow.single_shot,
-                progress=progress,
-            )
-        return self._graph
+    def connect(self, progress: StageProgress, keyframes: Collection[int] = ()) -> MaskGraph:
+        """Return the graph of the video, in which the `keyframes` have their own regions."""
+        frames = self._sampler.connect(keyframes, progress)
+        return MaskGraph(self.segmenter, self._sampler.video, frames, self._sampler.shape, self._propagator)
 
     def find_objects(
         self, max_objects: int | None, progress: StageProgress
@@ -68,7 +66,9 @@ class VideoSource:
         self, masks: Mapping[int, np.ndarray], guessed: Mapping[int, np.ndarray], progress: StageProgress
     ) -> Iterator[np.ndarray]:
         """Return the mask (H, W) of each frame for complete keyframes; see `propagate_shots`."""
-        results = self.connect(progress).iter_masks(masks, VOID, corrected=masks.keys(), guessed=guessed)
+        results = self.connect(progress, masks).iter_masks(
+            masks, VOID, corrected=masks.keys(), guessed=guessed
+        )
         return (mask for _, mask in results)
 
     def follow(
@@ -78,18 +78,19 @@ class VideoSource:
 
         `context` (H, W) is the rest of its object, which keeps the part from spreading.
         """
-        graph = self.connect(progress)
+        graph = self.connect(progress, [idx])
         fractions = measure_labels(graph.frames[idx], np.where(part, 1, 2 * context), 3).toarray()
         _, is_part, is_context = fractions.T > 1 / 2
         if not is_part.any():  # A part within a region cannot be followed.
             return
         track = graph.follow_change(idx, is_part, is_context if is_context.any() else None)
-        n_needed = max(track) + 1
-        pictures = progress("following a correction", islice(graph.read_pictures(), n_needed), n_needed)
-        for other, (picture, frame) in enumerate(zip(pictures, graph.frames, strict=False)):
-            if other in track:
-                labels = track[other].astype(np.int32).take(frame.graph.leaves)
-                yield other, frame.upsample(labels, picture) > 0
+        # The frames next to the track are filled from both sides.
+        first = max((each for each in range(min(track)) if not graph.frames[each].lag), default=0)
+        indices = range(first, min(max(track) + 2, len(graph.frames)))
+        results = progress("following a correction", graph.iter_tracks([track], indices), len(indices))
+        yield from (
+            (other, mask > 0) for other, (_, mask) in zip(indices, results, strict=True) if mask.any()
+        )
 
     def segment(self, idx: int, n_spixels: int) -> Superpixels:
         """Return the superpixels of a frame. They need only the frames around it, and not the graph."""
@@ -109,6 +110,7 @@ class VideoSource:
         return self._latest[1]
 
     def _choose_gaps(self) -> FlowSettings:
-        if self._flow.chooses_gap:
-            self._flow = choose_frame_gaps(self.video, self._flow)
-        return self._flow
+        if not self._flow.chooses_gap:
+            return self._flow
+        gaps = self._sampler.find_gaps(show_progress)
+        return self._flow._replace(frame_gap=max(gaps), chosen_gaps=gaps, chooses_gap=False)

@@ -7,6 +7,7 @@ import numpy as np
 from scipy.ndimage import median_filter
 
 from lib.runtime.signals import stop_flag
+from lib.runtime.threads import Mapper
 from lib.video.discovery.background import (
     CUE_WEIGHTS,
     INTERCEPT,
@@ -18,7 +19,7 @@ from lib.video.discovery.grouping import group_foreground
 from lib.video.discovery.proposals import carry_mask, iou
 from lib.video.discovery.ratings import MIN_QUALITY, MovingObject, rate_object
 from lib.video.discovery.tracks import Track, label_components, label_regions
-from lib.video.regions import FrameRegions
+from lib.video.regions import FrameRegions, StageProgress
 
 _MIN_CHANGED = 0.1  # A track is dropped unless this fraction of it differs from the background in some frame.
 _MIN_EMPTY = 0.9  # A track loses a still region if this fraction of it equals the background.
@@ -31,24 +32,32 @@ _N_SMOOTHED = 7  # frames over which the velocity of a new object is smoothed
 
 
 def compare_with_background(
-    frames: Sequence[FrameRegions], labels: Sequence[np.ndarray], motion: Sequence[np.ndarray]
+    frames: Sequence[FrameRegions],
+    labels: Sequence[np.ndarray],
+    motion: Sequence[np.ndarray],
+    mapper: Mapper = map,
 ) -> Iterator[Changes | None]:
     """Yield the changes in each frame, given the labels (R,) of the tracks; nothing if the camera moves."""
     is_tracked = [each > 0 for each in labels]
     is_covered = [mask | (own > 1 / 2) for mask, own in zip(is_tracked, motion, strict=True)]
     if background := estimate_background(frames, is_tracked, is_covered):
-        for frame, mask in zip(frames, is_covered, strict=True):
+        for changes in mapper(lambda pair: background.compare(*pair), zip(frames, is_covered, strict=True)):
             stop_flag.raise_if_set()
-            yield background.compare(frame, mask)
+            yield changes
 
 
 def complete_objects(
-    objects: Sequence[MovingObject], frames: Sequence[FrameRegions], motion: Sequence[np.ndarray]
+    objects: Sequence[MovingObject],
+    frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
+    progress: StageProgress,
+    mapper: Mapper,
 ) -> list[MovingObject]:
     """Drop the objects that never differ from the background, extend the others, and add the missed ones."""
-    changes = list(
-        compare_with_background(frames, label_regions(frames, [each.track for each in objects]), motion)
+    compared = compare_with_background(
+        frames, label_regions(frames, [each.track for each in objects]), motion, mapper
     )
+    changes = list(progress("comparing with the background", compared, len(frames)))
     if not changes:
         return list(objects)
     objects = [each for each in objects if _differs(each.track, frames, changes)]
@@ -117,12 +126,15 @@ def _rate_new_track(
     A part of a known track, which has one of the `labels`, may also move in place.
     """
     areas = {idx: frames[idx].graph.sizes @ mask for idx, mask in track.items()}
-    volume = sum(area / frames[idx].graph.sizes.mean() for idx, area in areas.items())
-    if len(track) < max(2, min(_MIN_FRAMES, len(frames) - 1)) or volume < _MIN_VOLUME:
+    durations = np.array([frames[idx].duration for idx in track])
+    volume = durations @ [area / frames[idx].graph.sizes.mean() for idx, area in areas.items()]
+    is_brief = durations.sum() < _MIN_FRAMES and len(track) < len(frames) - 1
+    if len(track) < 2 or is_brief or volume < _MIN_VOLUME:
         return None
     centers = [frames[idx].average(frames[idx].centers, mask) for idx, mask in track.items()]
+    velocities = (np.diff(centers, axis=0) / durations[:-1, None]).repeat(durations[:-1], axis=0)
     # The median removes the jumps of the center when pieces appear or vanish.
-    path = median_filter(np.diff(centers, axis=0), (_N_SMOOTHED, 1)).cumsum(axis=0)
+    path = median_filter(velocities, (_N_SMOOTHED, 1)).cumsum(axis=0)
     width = math.sqrt(np.mean(list(areas.values())))
     travel = min(1, math.hypot(*np.ptp(path, axis=0)) / (_FULL_TRAVEL * width))
     evidence = {}

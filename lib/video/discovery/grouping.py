@@ -34,12 +34,14 @@ def group_foreground(
 ) -> list[Track]:
     """Return a track for each object, given the labels (R,) of the known tracks, which start at 1."""
     pieces, ties = _follow_pieces(frames, list(_extend_labels(frames, labels, is_foreground)))
-    durations = np.bincount(np.concatenate([np.unique(own) for own in pieces]))
+    durations, volumes = np.zeros((2, max(own.max() for own in pieces) + 1))
     conflicts, n_near, latest = Pairs(float), Pairs(float), dict[int, int]()
     for frame, own, known in zip(frames, pieces, labels, strict=True):
+        durations[own] += frame.duration
+        volumes += frame.duration * np.bincount(own, frame.graph.sizes, len(volumes))
         for pair, is_near, conflict in _compare_pieces(frame, own, known):
-            n_near[pair] += is_near
-            conflicts[pair] += conflict
+            n_near[pair] += frame.duration * is_near
+            conflicts[pair] += frame.duration * conflict
         for label, piece in np.unique([known[known > 0], own[known > 0]], axis=1).T:
             ties[latest.get(label, piece), piece] += 0  # The weakest ties bridge the occlusions of a track.
             latest[label] = piece
@@ -47,7 +49,6 @@ def group_foreground(
         if n_frames > durations[list(pair)].min() / 2:
             ties[pair] += n_frames
 
-    volumes = np.bincount(np.concatenate(pieces), np.concatenate([frame.graph.sizes for frame in frames]))
     objects = _join_pieces(volumes, ties, conflicts)
     tracks: defaultdict[int, Track] = defaultdict(dict)
     for idx, own in enumerate(pieces):

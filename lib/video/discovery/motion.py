@@ -1,9 +1,10 @@
 """Tell from the embedding of a flow model which of the R regions of each frame move."""
 
-from collections.abc import Mapping, Sequence
-from itertools import pairwise
+import math
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
+from scipy.sparse import csr_array
 from scipy.special import expit
 
 from lib.pipeline.encoding.motion import remove_camera_motion
@@ -14,6 +15,7 @@ from lib.video.regions import FrameRegions, count_embedding
 # for the channels that separate the objects, and the value for the channels of motion.
 _WEIGHTS, _MIDPOINTS, _LIMITS = (8, 3), (0.6, 0.3), (1, 0.7)
 _DECAY = 0.9  # of the evidence along the flow, per frame
+_N_BACKGROUND_FRAMES = 200  # At most this many frames define the background, which bounds the memory.
 
 # Relative to the background, a static object moves by less than these multiples of the camera's flow, and of
 # the deviations of the background from a plane. A camera that rests or only turns causes no parallax.
@@ -32,19 +34,27 @@ def check_motion_channels(n_motion_features: int) -> None:
 
 def measure_motion(frames: Sequence[FrameRegions]) -> list[np.ndarray]:
     """Return the probability (R,) that each region moves, for each frame of a shot without repeats."""
-    own = [np.column_stack([each, np.ones_like(each)]) for each in _classify_regions(frames)]
-    links = [after.overlaps(after.graph.leaves, before.graph.leaves) for before, after in pairwise(frames)]
+    own = list(_classify_regions(frames))
+
+    def link(idx: int) -> csr_array:  # from a frame to the next one
+        return frames[idx + 1].overlaps(frames[idx + 1].graph.leaves, frames[idx].graph.leaves)
+
+    def weigh(idx: int) -> np.ndarray:
+        return np.column_stack([own[idx], np.ones_like(own[idx])])
+
     # The sum of the probabilities and its weight are carried along the flow, in both directions.
-    forward, backward = list(own), list(own)
-    for idx, link in enumerate(links, 1):
-        forward[idx] = own[idx] + _DECAY * link @ forward[idx - 1] / frames[idx].graph.sizes[:, None]
-    for idx, link in reversed(list(enumerate(links))):
-        sizes = np.maximum(frames[idx].graph.sizes, link.sum(axis=0))
-        backward[idx] = own[idx] + _DECAY * link.T @ backward[idx + 1] / sizes[:, None]
-    return [
-        (now[:, 0] + np.divide(*(before + after - now).T)) / 2
-        for now, before, after in zip(own, forward, backward, strict=True)
-    ]
+    forward = [weigh(0)]
+    for idx in range(1, len(frames)):
+        carried = link(idx - 1) @ forward[-1] / frames[idx].graph.sizes[:, None]
+        forward.append(weigh(idx) + (_DECAY ** frames[idx - 1].duration * carried).astype(np.float32))
+    motion, later = [], np.zeros(1)
+    for idx in reversed(range(len(frames))):
+        motion.append((own[idx] + np.divide(*(forward.pop() + later).T)).astype(np.float32) / 2)
+        if idx:
+            overlaps, before = link(idx - 1), frames[idx - 1]
+            sizes = np.maximum(before.graph.sizes, overlaps.sum(axis=0))
+            later = _DECAY**before.duration * overlaps.T @ (weigh(idx) + later) / sizes[:, None]
+    return motion[::-1]
 
 
 def resembles_parallax(
@@ -64,18 +74,18 @@ def resembles_parallax(
     return bool(own < np.multiply(_MAX_PARALLAX, of_scene).min())
 
 
-def _classify_regions(frames: Sequence[FrameRegions]) -> list[np.ndarray]:
-    """Return the probabilities of motion in each frame alone. The slower regions define the background."""
+def _classify_regions(frames: Sequence[FrameRegions]) -> Iterator[np.ndarray]:
+    """Yield the probabilities of motion in each frame alone. The slower regions define the background."""
     n_embedding, n_motion = count_embedding(frames), max(each.graph.n_motion_features for each in frames)
-    embeddings = [frame.embedding(n_embedding) for frame in frames]
-    if not any(map(np.any, embeddings)):  # A frame without any motion has no embedding.
-        return [np.zeros(len(frame)) for frame in frames]
-    pooled = np.concatenate([each for each in embeddings if each.any()])
+    moving = [idx for idx, frame in enumerate(frames) if frame.embedding(n_embedding).any()]
+    if not moving:  # A frame without any motion has no embedding.
+        yield from (np.zeros(len(frame), np.float32) for frame in frames)
+        return
+    sampled = moving[:: math.ceil(len(moving) / _N_BACKGROUND_FRAMES)]
+    pooled = np.concatenate([frames[idx].embedding(n_embedding) for idx in sampled])
     speeds = np.linalg.norm(pooled[:, -n_motion:], axis=1)
     background = np.median(pooled[speeds <= np.median(speeds)], axis=0)
-    probabilities = []
-    for embedding in embeddings:
+    for embedding in (frame.embedding(n_embedding) for frame in frames):
         parts = np.hsplit(embedding - background * embedding.any(), [-n_motion])
         distances = np.column_stack([np.linalg.norm(part, axis=1) for part in parts])
-        probabilities.append(expit((np.minimum(distances, _LIMITS) - _MIDPOINTS) @ _WEIGHTS))
-    return probabilities
+        yield expit((np.minimum(distances, _LIMITS) - _MIDPOINTS) @ _WEIGHTS).astype(np.float32)

@@ -1,60 +1,81 @@
 """Find the moving objects of a video: click on what moves, follow the best proposals, and rate the tracks."""
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
 
 import numpy as np
 
 from lib.runtime.signals import stop_flag
+from lib.runtime.threads import Mapper
 from lib.video.discovery.fixed_camera import complete_objects
 from lib.video.discovery.motion import measure_motion, resembles_parallax
 from lib.video.discovery.proposals import Proposal, iou, propose_objects, rank_seeds
 from lib.video.discovery.ratings import MIN_QUALITY, MovingObject, rate_object
-from lib.video.discovery.tracks import Track, find_members, follow_proposal
+from lib.video.discovery.tracks import (
+    Track,
+    find_members,
+    follow_direction,
+    join_tracks,
+    list_nodes,
+    spread_track,
+)
 from lib.video.propagation.propagator import Propagator
-from lib.video.regions import FrameRegions, find_shots
+from lib.video.regions import FrameRegions, StageProgress, find_shots
+from lib.video.storage import LazyFrames
 
 logger = logging.getLogger(__name__)
 
-StageProgress = Callable[[str, Iterable, int], Iterable]  # It wraps a loop, given its name and its length.
-
 _CLICK_INTERVAL = 2  # frames; a longer one misses objects that pass quickly
+# A track is followed beyond this many steps in each direction only if it has this quality until then.
+_N_TRIAL_STEPS, _MIN_TRIAL_QUALITY = 50, MIN_QUALITY / 2
 _NEAR_BEST = 0.9  # So is any track with this fraction of the highest certainty in its shot.
 _MIN_FREE = 1 / 4  # A track skips a frame if more certain objects leave less than this fraction of its mask.
 
 
 def find_moving_objects(
-    network: Propagator, frames: Sequence[FrameRegions], max_objects: int | None, progress: StageProgress
+    network: Propagator,
+    frames: Sequence[FrameRegions],
+    max_objects: int | None,
+    progress: StageProgress,
+    mapper: Mapper = map,
 ) -> list[MovingObject]:
     """Return the objects of all shots, the most certain one first. Their masks do not overlap."""
     objects = []
     for shot in find_shots(frames):
-        starts = [idx for idx in shot if not frames[idx].is_repeat]
-        ends = [*starts[1:], shot.stop]
-        changing = [frames[idx] for idx in starts]
+        nodes = list_nodes(frames, shot)
+        changing = LazyFrames(frames.__getitem__, nodes)
         motion = measure_motion(changing)
-        completed = complete_objects(search_shot(network, changing, motion, progress), changing, motion)
+        completed = complete_objects(
+            search_shot(network, changing, motion, progress, mapper), changing, motion, progress, mapper
+        )
         for found in sorted(completed, key=lambda each: -each.certainty)[:max_objects]:
-            track = {idx: mask for own, mask in found.track.items() for idx in range(starts[own], ends[own])}
-            objects.append(found._replace(key_idx=starts[found.key_idx], track=track))
+            track = spread_track(found.track, nodes, shot)
+            objects.append(found._replace(key_idx=nodes[found.key_idx], track=track))
     if not objects:
         logger.warning("no moving object was found, so all masks are empty")
     return sorted(objects, key=lambda each: -each.certainty)
 
 
 def search_shot(
-    network: Propagator, frames: Sequence[FrameRegions], motion: Sequence[np.ndarray], progress: StageProgress
+    network: Propagator,
+    frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
+    progress: StageProgress,
+    mapper: Mapper,
 ) -> list[MovingObject]:
     """Return the objects of a shot without repeated frames, given the result of `measure_motion`."""
-    proposals = {}
-    clicked = range(min(1, len(frames) - 1), len(frames), _CLICK_INTERVAL)
-    for idx in progress("proposing objects", clicked, len(clicked)):
-        stop_flag.raise_if_set()
-        proposals[idx] = list(propose_objects(idx, frames[idx], motion[idx]))
+    times = np.cumsum([frame.duration for frame in frames]) // _CLICK_INTERVAL
+    clicked = np.flatnonzero(np.diff(times, prepend=0)).tolist() or [0]
 
+    def propose(idx: int) -> tuple[int, list[Proposal]]:
+        stop_flag.raise_if_set()
+        return idx, list(propose_objects(idx, frames[idx], motion[idx]))
+
+    proposals = dict(progress("proposing objects", mapper(propose, clicked), len(clicked)))
     candidates = [
         _rate_track(key_idx, track, frames, motion, proposals)
-        for key_idx, track in _follow_seeds(network, frames, proposals, progress)
+        for key_idx, track in _follow_seeds(network, frames, motion, proposals, progress, mapper)
     ]
     return list(_select_objects(candidates, frames, motion, proposals))
 
@@ -62,14 +83,23 @@ def search_shot(
 def _follow_seeds(
     network: Propagator,
     frames: Sequence[FrameRegions],
+    motion: Sequence[np.ndarray],
     proposals: Mapping[int, list[Proposal]],
     progress: StageProgress,
+    mapper: Mapper,
 ) -> Iterator[tuple[int, Track]]:
     """Yield the keyframe and the track of each seed that no track covers yet, or those of its members."""
     seeds, is_covered = rank_seeds(frames, proposals), [np.zeros(len(frame), bool) for frame in frames]
+    tracks: list[Track] = []
 
-    def follow(proposal: Proposal) -> Track:
-        track = follow_proposal(network, frames, proposal)
+    def follow(seed: Proposal) -> Track:
+        sweeps = [
+            join_tracks(follow_direction(network, frames, seed, direction), direction, tracks, frames)
+            for direction in (-1, 1)
+        ]
+        track = dict(chain(*mapper(lambda sweep: list(islice(sweep, _N_TRIAL_STEPS)), sweeps)))
+        if _rate_track(seed.frame_idx, track, frames, motion, proposals).quality > _MIN_TRIAL_QUALITY:
+            track.update(chain(*mapper(list, sweeps)))
         for idx, mask in track.items():
             is_covered[idx] |= mask
         return track
@@ -77,10 +107,12 @@ def _follow_seeds(
     for seed in progress("following the proposals", seeds, len(seeds)):
         if frames[seed.frame_idx].average(is_covered[seed.frame_idx], seed.mask) < 1 / 2:
             track = follow(seed)
-            if members := find_members(track, frames, proposals):
-                yield from ((member.frame_idx, follow(member)) for member in members)
-            else:
-                yield seed.frame_idx, track
+            members = find_members(track, frames, proposals)
+            for key_idx, own in [(each.frame_idx, follow(each)) for each in members] or [
+                (seed.frame_idx, track)
+            ]:
+                tracks.append(own)
+                yield key_idx, own
 
 
 def _select_objects(

@@ -39,8 +39,8 @@ def rate_object(
         for idx, own in evidence.items()
     ]
     agreements, moving, strengths, inside, areas = np.array(rows).T
+    durations = np.array([frames[idx].duration for idx in evidence])
     qualities = agreements * strengths**_OUTLINE_EXPONENT * inside * moving
-    quality = float(np.average(qualities, weights=moving**2 * np.sqrt(areas)))
-    return MovingObject(
-        key_idx, track, quality, quality * float(moving @ np.sqrt(areas)) ** _EVIDENCE_EXPONENT
-    )
+    weights = durations * moving * np.sqrt(areas)
+    quality = float(np.average(qualities, weights=moving * weights))
+    return MovingObject(key_idx, track, quality, quality * float(weights.sum()) ** _EVIDENCE_EXPONENT)

@@ -1,7 +1,8 @@
 """Follow a proposal through its shot. A track maps the index of a frame to the mask (R,) of its regions."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 import numpy as np
 from scipy.sparse import csr_array
@@ -19,6 +20,7 @@ Track = dict[int, np.ndarray]
 _MAX_HIDDEN = 18  # frames after which a lost object is given up, so that the time is linear in the frames
 _REACH = 1.5  # widths of an object; parts of its mask that lie farther from its path are other objects
 _EXIT_OUTLINE = 0.25  # An object has left if it vanishes with this fraction of its outline on the border.
+_MIN_SHARED, _MIN_SHARED_IOU = 12, 0.7  # Two tracks coincide if they have this IoU for this many frames.
 
 # A member of a group has this fraction of its area, and this IoU with a proposal.
 _MIN_MEMBER_AREA, _MIN_MEMBER_IOU = 0.15, 0.6
@@ -32,12 +34,65 @@ def follow_proposal(
 
     If it is a part of an object, `context` (R,) is the rest, which keeps the part from spreading.
     """
-    masks = [seed.mask] if context is None else [seed.mask, context]
-    fractions = csr_array(np.column_stack([~np.any(masks, axis=0), *masks]).astype(np.float32))
-    track = {seed.frame_idx: seed.mask}
-    for direction in (-1, 1):
-        track.update(_follow(network, frames, seed, Keyframes({seed.frame_idx: fractions}), direction))
-    return track
+    return dict(chain(*(follow_direction(network, frames, seed, each, context) for each in (-1, 1))))
+
+
+def follow_direction(
+    network: Propagator,
+    frames: Sequence[FrameRegions],
+    seed: Proposal,
+    direction: int,
+    context: np.ndarray | None = None,
+) -> Iterator[tuple[int, np.ndarray]]:
+    """Yield the frames in which an object is visible, with the parts of its mask that it can reach."""
+    idx, mask, last = seed.frame_idx, seed.mask, len(frames) - 1 if direction > 0 else 0
+    masks = [mask] if context is None else [mask, context]
+    keyframes = Keyframes(
+        {idx: csr_array(np.column_stack([~np.any(masks, axis=0), *masks]).astype(np.float32))}
+    )
+    sweeper = Sweeper(network, frames, np.arange(len(masks) + 1) == 0, recalls_hidden=False)
+    estimates = sweeper.sweep(sweeper.start(idx, keyframes), last, keyframes)
+    motion, n_steps, n_hidden = ObjectMotion(1), 0, 0  # Both numbers count from the last sighting.
+    while n_hidden <= _MAX_HIDDEN:
+        frame = frames[idx]
+        flow = frame.forward if direction > 0 else frame.backward
+        motion.observe(mask[None], frame.graph.sizes, frame.centers, flow)
+        if motion.is_visible[0]:
+            yield idx, mask
+            n_steps, n_hidden, is_at_border = 0, 0, 1 - measure_outline(frame, mask)[1] > _EXIT_OUTLINE
+        n_steps, velocity = n_steps + 1, motion.velocities[0]
+        expected = motion.centers[0] + n_steps * velocity
+        is_outside = np.any((expected < 0) | (expected > frame.graph.leaves.shape))
+        if idx == last or (n_steps > 1 and (is_at_border or is_outside)):
+            return
+
+        n_hidden += frames[min(idx, idx + direction)].duration
+        idx, mask = idx + direction, next(estimates).probabilities.toarray()[:, 1] > 1 / 2
+        reach = _REACH * math.sqrt(motion.areas[0]) + n_steps * np.linalg.norm(velocity) / 2
+        is_near = np.linalg.norm(frames[idx].centers - expected, axis=1) < reach
+        components = label_components(frames[idx], mask)
+        mask &= np.isin(components, components[mask & is_near])
+
+
+def join_tracks(
+    sweep: Iterable[tuple[int, np.ndarray]],
+    direction: int,
+    earlier: Sequence[Track],
+    frames: Sequence[FrameRegions],
+) -> Iterator[tuple[int, np.ndarray]]:
+    """Pass on a `follow_direction` until it coincides with an earlier track, and continue with that track.
+
+    Otherwise, each proposal that a track has missed would be followed through the whole shot.
+    """
+    n_shared = np.zeros(len(earlier))
+    for idx, mask in sweep:
+        yield idx, mask
+        frame = frames[idx]
+        is_same = [idx in track and iou(frame, mask, track[idx]) > _MIN_SHARED_IOU for track in earlier]
+        n_shared = (n_shared + frame.duration) * is_same
+        if (joined := np.flatnonzero(n_shared >= _MIN_SHARED)).size:
+            yield from (each for each in earlier[joined[-1]].items() if direction * (each[0] - idx) > 0)
+            return
 
 
 def find_members(
@@ -62,6 +117,17 @@ def find_members(
     return max(groups, key=lambda members: sum(each.quality for each in members))
 
 
+def list_nodes(frames: Sequence[FrameRegions], shot: range) -> list[int]:
+    """Return the frames of a shot that have their own regions."""
+    return [idx for idx in shot if not frames[idx].is_repeat]
+
+
+def spread_track(track: Track, nodes: Sequence[int], shot: range) -> Track:
+    """Convert a track on the result of `list_nodes` to one on all frames of the video."""
+    ends = [*nodes[1:], shot.stop]
+    return {idx: mask for own, mask in track.items() for idx in range(nodes[own], ends[own])}
+
+
 def label_regions(frames: Sequence[FrameRegions], tracks: Sequence[Track]) -> list[np.ndarray]:
     """Return the labels (R,) of the regions of each frame. The tracks are numbered from 1."""
     labels = [np.zeros(len(frame), np.int32) for frame in frames]
@@ -69,34 +135,6 @@ def label_regions(frames: Sequence[FrameRegions], tracks: Sequence[Track]) -> li
         for idx, mask in track.items():
             labels[idx][mask] = label
     return labels
-
-
-def _follow(
-    network: Propagator, frames: Sequence[FrameRegions], seed: Proposal, keyframes: Keyframes, direction: int
-) -> Iterator[tuple[int, np.ndarray]]:
-    """Yield the frames in which an object is visible, with the parts of its mask that it can reach."""
-    idx, mask, last = seed.frame_idx, seed.mask, len(frames) - 1 if direction > 0 else 0
-    sweeper = Sweeper(network, frames, np.arange(keyframes.given[idx].shape[1]) == 0, recalls_hidden=False)
-    estimates = sweeper.sweep(sweeper.start(idx, keyframes), last, keyframes)
-    motion, n_hidden = ObjectMotion(1), 0
-    while n_hidden <= _MAX_HIDDEN:
-        frame = frames[idx]
-        flow = frame.forward if direction > 0 else frame.backward
-        motion.observe(mask[None], frame.graph.sizes, frame.centers, flow)
-        if motion.is_visible[0]:
-            yield idx, mask
-            n_hidden, is_at_border = 0, 1 - measure_outline(frame, mask)[1] > _EXIT_OUTLINE
-        n_hidden, velocity = n_hidden + 1, motion.velocities[0]
-        expected = motion.centers[0] + n_hidden * velocity
-        is_outside = np.any((expected < 0) | (expected > frame.graph.leaves.shape))
-        if idx == last or (n_hidden > 1 and (is_at_border or is_outside)):
-            return
-
-        idx, mask = idx + direction, next(estimates).probabilities.toarray()[:, 1] > 1 / 2
-        reach = _REACH * math.sqrt(motion.areas[0]) + n_hidden * np.linalg.norm(velocity) / 2
-        is_near = np.linalg.norm(frames[idx].centers - expected, axis=1) < reach
-        components = label_components(frames[idx], mask)
-        mask &= np.isin(components, components[mask & is_near])
 
 
 def label_components(frame: FrameRegions, labels: np.ndarray) -> np.ndarray:

@@ -137,7 +137,8 @@ class _Propagation:
         is_lost = (sum(fractions.sum(axis=0) for fractions in given.values()) > 0) & self._is_object
         is_missed = np.zeros_like(is_lost)  # In a still scene, an object is copied without having a region.
         for idx, estimates, picture in zip(shot, self._estimate_shot(shot, given), pictures, strict=False):
-            mask, labels = self._paint(idx, estimates, picture)
+            if not self._frames[idx].lag:  # The caller fills the other masks.
+                mask, labels = self._paint(idx, estimates, picture)
             if idx not in given:
                 is_lost[labels] = False
                 if (is_lost & ~is_missed).any():

@@ -1,0 +1,279 @@
+"""Build the graph for the masks of a video from as few pixels and frames as it needs.
+
+Large frames are downsampled when they are decoded, and only some frames, the *nodes*, are oversegmented. In
+the sequence of the graph, any other frame has the regions of the node before it, as a repeated frame does.
+"""
+
+import logging
+import math
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import islice, pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from lib.files.videos import Video
+from lib.optflow.consistency import stack_directions
+from lib.optflow.estimation import NEEDS_OPENCV
+from lib.optflow.repeats import group_copies, is_repeat
+from lib.optflow.settings import FlowSettings
+from lib.optflow.speed import log_gap, survey_shots
+from lib.optflow.window import FrameWindow
+from lib.pipeline.preprocessing.contrast import VideoContrast
+from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.scaling import to_uint8
+from lib.runtime.errors import InputError, count_text, need, size_text
+from lib.runtime.signals import stop_flag
+from lib.runtime.threads import count_threads, worker_threads
+from lib.segmenter import Segmenter
+from lib.video.discovery.objects import StageProgress
+from lib.video.frames import map_until_stopped, of_one_size
+from lib.video.linking import oversegment_frame, plan_frame
+from lib.video.propagation.propagator import Propagator
+from lib.video.regions import FrameRegions, link_frames
+from lib.video.storage import FrameStore, LazyFrames, check_disk
+
+logger = logging.getLogger(__name__)
+
+_N_PIXELS = 480 * 854  # Larger frames are downsampled to about this size, on which the networks were trained.
+_MAX_DISTANCE = 16  # from node to node, in the pixels of `survey_shots`; chosen on SBI2015 and DAVIS 2016 val
+_PIXEL_BYTES, _REGION_BYTES = 6, 310  # of a stored node
+_ADVICE = "select fewer frames with `first` and `last`, or downsample them more with `reduce`"
+
+
+class _Survey(NamedTuple):
+    """The T distinct frames of a video, which are the first copies of their images."""
+
+    copies: np.ndarray  # (T + 1,): index of each one in the video, and the length of the video
+    shots: list[range]  # of each one
+    gaps: list[int]
+    nodes: list[int]
+
+
+class _Job(NamedTuple):
+    """A frame with those around it in its shot."""
+
+    images: list[RawImage]
+    position: int  # of the frame in `images`
+    previous: int | None  # position of the node before it
+    gap: int
+    known: int | None  # key of its regions, if they are stored
+
+
+class FrameSampler:
+    """Choose the nodes of a video, and keep their regions in a temporary file.
+
+    See `VideoAnnotation` for `reduce` and `frame_step`. Each result depends only on its arguments.
+
+    Attributes
+    ----------
+    video : Video
+        The frames at their full size, with the values that the networks had.
+    shape : (int, int)
+        Their height and width.
+    """
+
+    def __init__(
+        self,
+        segmenter: Segmenter,
+        video: Video,
+        flow: FlowSettings,
+        propagator: Propagator,
+        reduce: int | None,
+        frame_step: int,
+    ) -> None:
+        self._segmenter, self._flow, self._propagator = segmenter, flow, propagator
+        self.shape, self._frame_step = next(video.read_raw()).shape, frame_step
+        self._scale = _choose_scale(segmenter, self.shape) if reduce is None else reduce
+        self.video, self._small, small_shape = video, video, self.shape
+        if self._scale > 1:
+            small_shape = _divide(self.shape, self._scale)
+            self.video = replace(video, read_raw=partial(_read_shown, video), value_range=None)
+            self._small = replace(self.video, read_raw=partial(_downsample, self.video, self._scale))
+        self._n_pixels, n_regions = plan_frame(segmenter, small_shape)[1:]
+        self._node_bytes = _PIXEL_BYTES * self._n_pixels + _REGION_BYTES * n_regions
+        self._store, self._survey = FrameStore(), None
+        self._keys: dict[int, int] = {}  # of the nodes in the store
+        self._inserted: dict[tuple[int, ...], dict[int, int]] = {}  # the same for two nodes with more between
+
+    def find_gaps(self, progress: StageProgress) -> list[int]:
+        """Return the frame gap of each frame of the video."""
+        survey = self._measure(progress)
+        return np.repeat(survey.gaps, np.diff(survey.copies)).tolist()
+
+    def connect(self, keyframes: Collection[int], progress: StageProgress) -> Sequence[FrameRegions]:
+        """Return the regions of each frame of the video. The `keyframes` are nodes too."""
+        if not self._keys:
+            self._check_disk(len(self.video) / self._frame_step)  # The survey reads all frames.
+            survey = self._measure(progress)
+            self._check_disk(len(survey.nodes))
+            (self._keys,) = self._build([survey.nodes], "building the graph", progress)
+        survey, keys = self._measure(progress), dict(self._keys)
+        added = np.setdiff1d(np.searchsorted(survey.copies, list(keyframes), "right") - 1, survey.nodes)
+        following = np.searchsorted(survey.nodes, added)
+        chains = [
+            (survey.nodes[idx - 1], *added[following == idx].tolist(), survey.nodes[idx])
+            for idx in np.unique(following)
+        ]
+        if missing := [chain for chain in chains if chain not in self._inserted]:
+            built = self._build(missing, "adding the keyframes", progress)
+            self._inserted.update(zip(missing, built, strict=True))
+
+        # An inserted node changes the links of the node after it, and the forward flow of the one before it.
+        for chain in chains:
+            keys |= {idx: self._inserted[chain][idx] for idx in chain[1:]}
+        ahead = {chain[0]: self._inserted[chain][chain[0]] for chain in chains}
+        entries = []
+        for node, end in pairwise([*sorted(keys), len(survey.gaps)]):
+            own = keys[node], ahead.get(node, keys[node]), end - node
+            for idx in range(survey.copies[node], survey.copies[end]):
+                lag = int(np.searchsorted(survey.copies, idx, "right")) - 1 - node
+                entries.append((*own, lag, idx > survey.copies[node]))
+        return LazyFrames(self._load, entries)
+
+    def _load(self, entry: tuple[int, int, int, int, bool]) -> FrameRegions:
+        key, forward_key, duration, lag, is_repeat = entry
+        frame = replace(
+            self._store.load(key), forward=self._store.load(forward_key).forward, duration=duration
+        )
+        return replace(frame, origins=None, is_repeat=True, lag=lag) if is_repeat else frame
+
+    def _check_disk(self, n_nodes: float) -> None:
+        check_disk(n_nodes * self._node_bytes, f"the graph of {len(self.video)} frames", _ADVICE)
+
+    def _measure(self, progress: StageProgress) -> _Survey:
+        """Find the repeats, the shots and their gaps, and choose the nodes."""
+        if self._survey is not None:
+            return self._survey
+        copies: list[int] = []
+
+        def read_distinct() -> Iterator[np.ndarray]:
+            checked = replace(self._small, read_raw=lambda: of_one_size(self._small.read_raw()))
+            frames = enumerate(map(to_uint8, progress("measuring the motion", checked.read(), len(checked))))
+            for idx, frame in map(next, group_copies(frames, lambda own, first: is_repeat(first[1], own[1]))):
+                copies.append(idx)
+                yield frame
+
+        shots, gaps, nodes = list[range](), list[int](), list[int]()
+        with worker_threads(count_threads(self._segmenter.device, self._n_pixels)) as mapper:
+            options = {"single_shot": self._flow.single_shot, "with_distances": self._frame_step > 1}
+            surveyed = list(survey_shots(read_distinct(), len(self.video), mapper, **options))
+        copies.append(len(self.video))
+        for gap, distances in surveyed:
+            shot = range(len(gaps), len(gaps) + len(distances))
+            if self._flow.chooses_gap:
+                log_gap(self.video.name, gap, range(copies[shot.start], copies[shot.stop]))
+            shots += len(shot) * [shot]
+            gaps += len(shot) * [gap if self._flow.chooses_gap else self._flow.frame_gap]
+            chosen = choose_nodes(copies[shot.start : shot.stop], distances, self._frame_step)
+            nodes += [shot[idx] for idx in chosen]
+        size = size_text(_divide(self.shape, self._scale))
+        logger.info("segmenting %d of %s at %s", len(nodes), count_text(len(self.video), "frame"), size)
+        self._survey = _Survey(np.array(copies), shots, gaps, nodes)
+        return self._survey
+
+    def _build(
+        self, chains: Sequence[Sequence[int]], stage: str, progress: StageProgress
+    ) -> Iterator[dict[int, int]]:
+        """Oversegment and link ascending chains of nodes, and yield their keys in the store."""
+        n_threads = count_threads(self._segmenter.device, self._n_pixels)
+        with worker_threads(n_threads) as mapper:
+            results = map_until_stopped(mapper, self._oversegment, self._list_jobs(chains))
+            results = iter(progress(stage, results, sum(map(len, chains))))
+            for chain in chains:
+                keys, (previous, _) = [], next(results)
+                for regions, step in islice(results, len(chain) - 1):
+                    linked = regions if step is None else link_frames(previous, regions, step, self._scale)
+                    keys.append(self._store.add(previous))  # The link has set its forward flow.
+                    previous = linked
+                yield dict(zip(chain, [*keys, self._store.add(previous)], strict=True))
+            deque(results, maxlen=0)
+
+    def _list_jobs(self, chains: Iterable[Sequence[int]]) -> Iterator[_Job]:
+        assert self._survey is not None
+        _, shots, gaps, _ = self._survey
+        frames, recent = self._read_distinct(), dict[int, RawImage]()
+        for before, idx in (pair for chain in chains for pair in pairwise([None, *chain])):
+            shot, gap = shots[idx], gaps[idx]
+            previous = before if before in shot else None
+            first = max(shot.start, min(idx - gap, idx if previous is None else previous))
+            needed = range(first, min(shot.stop, idx + gap + 1))
+            while needed[-1] not in recent:
+                number, image = next(frames)
+                recent[number] = image
+                recent.pop(number - 2 * max(gaps) - self._frame_step - 1, None)
+            images, position = (
+                [recent[each] for each in needed],
+                None if previous is None else previous - first,
+            )
+            yield _Job(images, idx - first, position, gap, self._keys.get(idx))
+
+    def _read_distinct(self) -> Iterator[tuple[int, RawImage]]:
+        """Yield the distinct frames with their numbers, and with the contrast of their shot."""
+        assert self._survey is not None
+        numbers, contrast = (
+            {idx: n for n, idx in enumerate(self._survey.copies[:-1].tolist())},
+            VideoContrast(),
+        )
+        for idx, image in enumerate(self._small.read_raw()):
+            stop_flag.raise_if_set()
+            if (number := numbers.get(idx)) is not None:
+                contrast = VideoContrast() if number == self._survey.shots[number].start else contrast
+                yield number, contrast.update(image)
+        raise InputError(f"{self.video.name} has changed since it was opened")
+
+    def _oversegment(self, job: _Job) -> tuple[FrameRegions, np.ndarray | None]:
+        """Return the regions of a node, and the flow from the node before it and back."""
+        images, position, previous, gap, known = job
+        settings = self._flow._replace(frame_gap=gap, single_shot=True)
+        window, step = (
+            FrameWindow(images.__getitem__, len(images), settings, None, self.video.value_range),
+            None,
+        )
+        if previous is not None:
+            step = stack_directions(window.flow(previous, position), window.flow(position, previous))
+        if known is not None:
+            regions = self._store.load(known)
+            return replace(regions, forward=regions.forward.copy()), step
+        flow = window.read(position) if settings.is_model_input else None
+        inputs = Inputs(images[position], flow=flow, value_range=self.video.value_range)
+        regions = oversegment_frame(self._segmenter, self._propagator, inputs)
+        return replace(regions, factor=round(self._scale * regions.factor)), step
+
+
+def choose_nodes(times: Sequence[int], distances: Sequence[float], frame_step: int) -> list[int]:
+    """Return the nodes of a shot, given the index of each frame and how far its content has moved."""
+    nodes, distance = [0], 0.0
+    for idx in range(1, len(times)):
+        distance += distances[idx]
+        if idx - 1 > nodes[-1] and (distance > _MAX_DISTANCE or times[idx] - times[nodes[-1]] > frame_step):
+            nodes.append(idx - 1)
+            distance = distances[idx]
+    return sorted({*nodes, len(times) - 1})
+
+
+def _choose_scale(segmenter: Segmenter, shape: tuple[int, int]) -> float:
+    """Return by how much frames are downsampled. Times the factor of the model, it is a whole number."""
+    scale = max(1, math.sqrt(math.prod(shape) / _N_PIXELS))
+    factor = plan_frame(segmenter, _divide(shape, scale))[0]
+    return round(scale * factor) / factor
+
+
+def _divide(shape: tuple[int, int], scale: float) -> tuple[int, int]:
+    return math.ceil(shape[0] / scale), math.ceil(shape[1] / scale)
+
+
+def _read_shown(video: Video) -> Iterator[RawImage]:
+    """Yield the frames in 8 bits, because transparent pixels may hold values that must not be averaged."""
+    return (RawImage(to_uint8(image_rgb), white=255, name=video.name) for image_rgb in video.read())
+
+
+def _downsample(video: Video, scale: float) -> Iterator[RawImage]:
+    cv2 = need("cv2", NEEDS_OPENCV)
+    for image in of_one_size(video.read_raw()):
+        size = _divide(image.shape, scale)[::-1]
+        yield replace(image, colors=cv2.resize(image.colors, size, interpolation=cv2.INTER_AREA))
