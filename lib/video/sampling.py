@@ -274,6 +274,8 @@ def _read_shown(video: Video) -> Iterator[RawImage]:
 
 def _downsample(video: Video, scale: float) -> Iterator[RawImage]:
     cv2 = need("cv2", NEEDS_OPENCV)
+    # Below a scale of 2, bilinear interpolation skips no pixel, and is several times faster.
+    interpolation = cv2.INTER_LINEAR if scale < 2 else cv2.INTER_AREA
     for image in of_one_size(video.read_raw()):
         size = _divide(image.shape, scale)[::-1]
-        yield replace(image, colors=cv2.resize(image.colors, size, interpolation=cv2.INTER_AREA))
+        yield replace(image, colors=cv2.resize(image.colors, size, interpolation=interpolation))

@@ -92,27 +92,31 @@ def _follow_seeds(
     seeds, is_covered = rank_seeds(frames, proposals), [np.zeros(len(frame), bool) for frame in frames]
     tracks: list[Track] = []
 
-    def follow(seed: Proposal) -> Track:
+    def is_open(seed: Proposal) -> bool:
+        return bool(frames[seed.frame_idx].average(is_covered[seed.frame_idx], seed.mask) < 1 / 2)
+
+    def follow(seed: Proposal, *, may_divide: bool) -> Iterator[tuple[int, Track]]:
         sweeps = [
             join_tracks(follow_direction(network, frames, seed, direction), direction, tracks, frames)
             for direction in (-1, 1)
         ]
-        track = dict(chain(*mapper(lambda sweep: list(islice(sweep, _N_TRIAL_STEPS)), sweeps)))
-        if _rate_track(seed.frame_idx, track, frames, motion, proposals).quality > _MIN_TRIAL_QUALITY:
-            track.update(chain(*mapper(list, sweeps)))
+        track: Track = {}
+        for n_steps in (_N_TRIAL_STEPS, None):
+            track.update(chain(*mapper(list, [islice(each, n_steps) for each in sweeps])))
+            if may_divide and (members := list(filter(is_open, find_members(track, frames, proposals)))):
+                # The group covers nothing. Otherwise, the parts that its members lack would never be followed.
+                for member in members:
+                    yield from follow(member, may_divide=False)
+                return
+            if _rate_track(seed.frame_idx, track, frames, motion, proposals).quality < _MIN_TRIAL_QUALITY:
+                break
+        tracks.append(track)
         for idx, mask in track.items():
             is_covered[idx] |= mask
-        return track
+        yield seed.frame_idx, track
 
-    for seed in progress("following the proposals", seeds, len(seeds)):
-        if frames[seed.frame_idx].average(is_covered[seed.frame_idx], seed.mask) < 1 / 2:
-            track = follow(seed)
-            members = find_members(track, frames, proposals)
-            for key_idx, own in [(each.frame_idx, follow(each)) for each in members] or [
-                (seed.frame_idx, track)
-            ]:
-                tracks.append(own)
-                yield key_idx, own
+    for seed in filter(is_open, progress("following the proposals", seeds, len(seeds))):
+        yield from follow(seed, may_divide=True)
 
 
 def _select_objects(
