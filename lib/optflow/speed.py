@@ -33,6 +33,8 @@ _MIN_SPEED, _MAX_SPEED = 0.025, 2.0  # of slow objects, in pixels per frame
 # the noise in a large plain area misleads the fit of the camera motion.
 _WINDOW, _MAX_ERROR, _MARGIN = (13, 13), 0.6, 0.3
 _MIN_MOVING = 0.003  # fraction of the frame
+# The flow has lost an object if a whole block of pixels has this warping error, in levels of any channel.
+_LOST_BLOCK, _LOST_ERROR = (4, 4), 80
 
 # Across the chosen gap, the objects and the camera move by at most this many pixels, or the flow would fail.
 _MAX_DISTANCE, _MAX_GAP = 8, 5
@@ -100,19 +102,21 @@ def survey_shots(
 ) -> Iterator[tuple[int, list[float]]]:
     """Yield the gap of each shot, and how far the objects or the camera have moved in each of its frames.
 
-    The frames are (H, W, 3), uint8. The distances are 0 unless they are requested.
+    The frames are (H, W, 3), uint8. The distances are 0 unless they are requested, and infinite if an
+    object is too fast for the flow.
     """
 
-    def compare(pair: tuple[Any, np.ndarray]) -> tuple[np.ndarray, bool, float]:
-        previous, frame = pair
+    def compare(pair: tuple[Any, Any]) -> tuple[np.ndarray, bool, float]:
+        (previous, small_previous), (frame, small) = pair
         if previous is None or (not single_shot and _starts_shot(previous, frame)):
             return frame, previous is not None, 0
-        return frame, False, _measure_distance(previous, frame) if with_distances else 0
+        return frame, False, _measure_distance(small, small_previous) if with_distances else 0
 
+    pairs = pairwise(chain([(None, None)], ((each, _make_thumbnail(each)) for each in frames)))
     step = min(math.ceil(n_frames / _N_SAMPLES), _MAX_SAMPLE_STEP)
     recent: deque[np.ndarray] = deque(maxlen=SLOW_SPAN + 1)
     distances, samples = list[float](), list[Speeds]()
-    for frame, starts_shot, distance in mapper(compare, pairwise(chain([None], frames))):
+    for frame, starts_shot, distance in mapper(compare, pairs):
         stop_flag.raise_if_set()
         if starts_shot:
             yield _choose_gap(samples), distances
@@ -128,10 +132,10 @@ def survey_shots(
 
 def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
     """Return the speeds in the last of two or more consecutive frames (H, W, 3), uint8."""
-    speeds, span = _compare_frames(frames[-1], frames[-2]), len(frames) - 1
+    speeds, span = _compare_frames(frames[-1], frames[-2])[0], len(frames) - 1
     if speeds.objects or span == 1:
         return speeds
-    return speeds._replace(objects=_compare_frames(frames[-1], frames[0]).objects / span)
+    return speeds._replace(objects=_compare_frames(frames[-1], frames[0])[0].objects / span)
 
 
 def _choose_gap(samples: Sequence[Speeds]) -> int:
@@ -147,13 +151,21 @@ def _scale_of(frame: np.ndarray) -> float:
     return min(1, math.sqrt(_N_PIXELS / frame[..., 0].size))
 
 
-def _measure_distance(previous: np.ndarray, frame: np.ndarray) -> float:
-    """Return the higher speed of the objects and the camera, on thumbnails."""
+def _make_thumbnail(frame: np.ndarray) -> np.ndarray:
     cv2, scale = need("cv2", NEEDS_OPENCV), _scale_of(frame)
-    pair = [
-        cv2.resize(each, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA) for each in (previous, frame)
-    ]
-    return max(measure_speeds(pair))
+    return cv2.resize(frame, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
+
+
+def _measure_distance(image_rgb: np.ndarray, previous_rgb: np.ndarray) -> float:
+    """Return the higher speed of the objects and the camera between two thumbnails."""
+    cv2, (speeds, flow, is_moving) = need("cv2", NEEDS_OPENCV), _compare_frames(image_rgb, previous_rgb)
+    y, x = np.indices(is_moving.shape, np.float32) + np.moveaxis(flow, 2, 0)
+    # Pixels that come from outside the frame keep their own colors.
+    warped = cv2.remap(previous_rgb, x, y, cv2.INTER_LINEAR, image_rgb.copy(), cv2.BORDER_TRANSPARENT)
+    errors = cv2.erode(np.maximum.reduce(cv2.split(cv2.absdiff(warped, image_rgb))), np.ones(_LOST_BLOCK))
+    # Next to an object that the flow follows, the errors are occlusions.
+    is_followed = cv2.dilate(is_moving.astype(np.uint8), np.ones(_WINDOW)) > 0
+    return math.inf if np.any((errors > _LOST_ERROR) & ~is_followed) else max(speeds)
 
 
 def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:
@@ -167,8 +179,8 @@ def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:
     return is_shot_change(forward, backward, (previous, frame))
 
 
-def _compare_frames(image_rgb: np.ndarray, neighbor_rgb: np.ndarray) -> Speeds:
-    """Return how far the objects and the camera move between two frames."""
+def _compare_frames(image_rgb: np.ndarray, neighbor_rgb: np.ndarray) -> tuple[Speeds, np.ndarray, np.ndarray]:
+    """Return how far the objects and the camera move between two frames, the flow, and what it shows moving."""
     flow = estimate_direction(image_rgb, neighbor_rgb, QUICK)
     import cv2  # It has estimated the flow.
 
@@ -191,4 +203,4 @@ def _compare_frames(image_rgb: np.ndarray, neighbor_rgb: np.ndarray) -> Speeds:
         objects = float(np.percentile(np.linalg.norm(relative[is_moving], axis=1), 90))
     if errors[1].mean() < errors[2].mean():
         camera = float(np.median(np.linalg.norm(flow - relative, axis=2)))
-    return Speeds(step * objects, step * camera)
+    return Speeds(step * objects, step * camera), flow, is_moving

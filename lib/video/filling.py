@@ -18,12 +18,12 @@ _Job = tuple[list[np.ndarray], Masked, Masked, float]  # copies of a frame, both
 # These lengths are in pixels of the flow, which has twice the working resolution.
 _MARGIN = 48  # around the objects; the flow needs some background, and an object may leave its straight path
 _ERROR_WINDOW = (5, 5)
-_NOISE = 2  # gray levels; lower warping errors are equally good
+_NOISE = 2  # 8-bit levels; lower warping errors are equally good
 
 
 def fill_masks(results: Iterable[Masked], frames: Sequence[FrameRegions], mapper: Mapper) -> Iterator[Masked]:
     """Replace the mask of each frame that has a `lag`. The first and the last frame have none."""
-    fill = partial(_fill, min(1, 2 / frames[0].factor))
+    fill = partial(_fill, 2 / frames[0].factor)
     for filled in mapper(fill, _list_jobs(results, frames)):
         yield from filled
 
@@ -78,7 +78,7 @@ def _warp(
         y, x = dy + np.arange(height, dtype=np.float32)[:, None], dx + np.arange(width, dtype=np.float32)
         return cv2.remap(values, x, y, interpolation, borderMode=cv2.BORDER_REPLICATE)
 
-    difference = cv2.cvtColor(cv2.absdiff(small, sample(other, cv2.INTER_LINEAR)), cv2.COLOR_RGB2GRAY)
+    difference = np.maximum.reduce(cv2.split(cv2.absdiff(small, sample(other, cv2.INTER_LINEAR))))
     error = cv2.blur(difference.astype(np.float32), _ERROR_WINDOW) + _NOISE
     origins = sample(np.arange(labels.size, dtype=np.int32).reshape(labels.shape), cv2.INTER_NEAREST)
     return labels.take(origins), cv2.resize(error**2, labels.shape[::-1])

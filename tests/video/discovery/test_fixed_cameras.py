@@ -34,7 +34,7 @@ def count_found(found, truth, min_iou=0.5):
 def complete(graph, tracked, monkeypatch):
     """Return the moving objects if the search has found the labels (T, H, W)."""
 
-    def search(network, frames, motion, progress):
+    def search(network, frames, *_):
         pairs = zip(frames, tracked.astype(int), strict=True)
         labels = [measure_labels(frame, each, 3).argmax(axis=1) for frame, each in pairs]
         tracks = [{idx: own == k for idx, own in enumerate(labels) if k in own} for k in (1, 2)]
