@@ -180,7 +180,7 @@ def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:
 
 
 def _compare_frames(image_rgb: np.ndarray, neighbor_rgb: np.ndarray) -> tuple[Speeds, np.ndarray, np.ndarray]:
-    """Return how far the objects and the camera move between two frames, the flow, and what it shows moving."""
+    """Return how far the objects and the camera move between two frames, the flow, and the moving pixels."""
     flow = estimate_direction(image_rgb, neighbor_rgb, QUICK)
     import cv2  # It has estimated the flow.
 

@@ -45,18 +45,19 @@ def _fill(scale: float, job: _Job) -> list[Masked]:
     """Return the copies of a frame with their mask. Each pixel follows the side that matches it better."""
     copies, before, after, position = job
     mask = before[1]
-    if position and (window := _find_window(np.logical_or(mask, after[1]), math.ceil(_MARGIN / scale))):
+    if position and (window := _find_window(mask, after[1], math.ceil(_MARGIN / scale))):
         (earlier, earlier_error), (later, later_error) = (
             _warp(copies[0][window], image_rgb[window], labels[window], scale)
             for image_rgb, labels in (before, after)
         )
-        mask = np.zeros_like(mask)
+        mask = mask.copy()
         mask[window] = np.where(position * earlier_error > (1 - position) * later_error, later, earlier)
     return [(image_rgb, mask) for image_rgb in copies]
 
 
-def _find_window(is_object: np.ndarray, margin: int) -> tuple[slice, ...]:
-    """Return the box around the objects with a margin, or an empty tuple if there are none."""
+def _find_window(mask: np.ndarray, other: np.ndarray, margin: int) -> tuple[slice, ...]:
+    """Return a box outside which two masks have one label, with a margin; nothing if they are blank."""
+    is_object = (mask != mask[0, 0]) | (other != mask[0, 0])
     occupied = (np.flatnonzero(is_object.any(axis=axis)) for axis in (1, 0))
     return tuple(slice(max(0, each[0] - margin), each[-1] + margin + 1) for each in occupied if each.size)
 

@@ -113,7 +113,7 @@ def test_no_mask_is_filled_across_a_shot_change():
     assert list_nodes(source) == [0, 4, 5, 6, 10, 11]
     masks = propagate(source, {0: TRUTH[0]})
     assert lowest_iou(masks[:6], TRUTH[:6]) > 0.88
-    assert not masks[6:].any()
+    assert (masks[6:] <= 0).all()
 
 
 @pytest.mark.slow

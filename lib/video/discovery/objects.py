@@ -104,7 +104,7 @@ def _follow_seeds(
         for n_steps in (_N_TRIAL_STEPS, None):
             track.update(chain(*mapper(list, [islice(each, n_steps) for each in sweeps])))
             if may_divide and (members := list(filter(is_open, find_members(track, frames, proposals)))):
-                # The group covers nothing. Otherwise, the parts that its members lack would never be followed.
+                # The group covers nothing. Otherwise, parts that its members lack would never be followed.
                 for member in members:
                     yield from follow(member, may_divide=False)
                 return
