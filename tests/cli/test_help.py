@@ -19,7 +19,7 @@ from lib.optflow.archive import write_flow_archive
 from lib.training.scenes import propagation_clips
 
 SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(" in path.read_text()]
-BENCHMARKS = [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods", "video")]
+BENCHMARKS = [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods")]
 GENERATORS = ["demo.make_cells", "demo.make_clip", "demo.make_depth", "demo.make_videos"]
 
 # These options are appended to the examples of a script, so that they finish in a moment.
@@ -34,7 +34,6 @@ SHORTENED = {
     "eval_base_model": "--nworkers 0 --limit 1",
     "eval_optflow_composite_model": "--nworkers 0 --davis_split videos.txt --limit 1",
     "benchmarks.benchmark_methods": "--nspix 20 --n_rounds 1",
-    "benchmarks.benchmark_video": "--nspix 20",
     "extract_frames": "--first 0 --overwrite",
     "propagate_masks": "--weights flow.pth",
     "classify_superpixels": "--weights base.pth",

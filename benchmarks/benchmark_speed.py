@@ -1,0 +1,138 @@
+"""Measure the time and the peak memory of each feature, as a command and in Python, on two sizes of input.
+
+All inputs are made from the first frames of one video, which are resized. Their depth and their labels are
+stand-ins that are computed from the colors. Each task runs in a new process, so it includes the start, which
+the first two rows measure alone. Wall times need an idle machine. Set OMP_NUM_THREADS=1 to measure one core.
+This needs Linux.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image, ImageFilter
+
+from lib import cli
+from lib.cli.types import positive_int
+from lib.files.videos import open_video
+from lib.runtime.errors import RunError
+
+EXAMPLES = ("%(prog)s clip.mp4",)
+SIZES = {"small": (426, 240), "large": (1920, 1080)}  # width and height
+
+COMMANDS = {
+    "start": "segment.py --version",
+    "image": "segment.py frames/00000.jpg --out out.png",
+    "folder": "segment.py frames --out out",
+    "RGB-D": "segment.py frames --extra depth --out out",
+    "video": "segment.py --video frames --out out.mp4",
+    "flow": "segment.py --video frames --flow --out out.mp4",
+    "tracking": "segment.py --video frames --flow --temporal --out out.mp4",
+    "supervoxels": "segment.py --video frames --flow --supervoxels 200 --out out.mp4",
+    "moving objects": "propagate_masks.py frames --moving_objects",
+    "propagation": "propagate_masks.py frames --labels labels/00000.png",
+    "evaluation": "eval_base_model.py --data_root frames --labels labels --nspix 200 --nworkers 0",
+    "training step": "train_base_model.py --data_root frames --labels labels --train_iter 1 --nworkers 0",
+}
+PRELUDE = """
+from glob import glob
+import numpy as np
+from PIL import Image
+from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation, VideoGraph
+load = Segmenter.from_checkpoint
+read = lambda folder: (np.array(Image.open(file)) for file in sorted(glob(f"{folder}/*")))
+image = next(read("frames"))
+"""
+PROGRAMS = {
+    "start": "load()",
+    "image": "load()(image, 200)",
+    "folder": "rgb = load()\nfor each in read('frames'): rgb(each, 200)",
+    "RGB-D": "rgb = load()\n"
+    "for each, depth in zip(read('frames'), read('depth')): rgb(each, 200, extra=depth)",
+    "flow": "flow, frames = load('fast_flow'), list(read('frames'))\n"
+    "for each, *around in zip(frames, [None, *frames], [*frames[1:], None]):\n"
+    "    flow(each, 200, neighbors=around)",
+    "tracking": "tracker = Tracker(load('fast_flow'), 200)\nfor each in read('frames'): tracker(each)",
+    "supervoxels": "VideoGraph(load('fast_flow'), 'frames').supervoxels(200)",
+    "moving objects": "work = VideoAnnotation(load('fast_flow'), 'frames')\n"
+    "work.add_moving_objects()\nwork.save('out')",
+    "propagation": "work = VideoAnnotation(load('fast_flow'), 'frames')\n"
+    "work.add_mask(0, next(read('labels')) > 0, 1)\nwork.save('out')",
+    "ten clicks": "selector = load()(image, 200).selector()\n"
+    "for point in np.linspace(0.1, 0.9, 10)[:, None] * image.shape[:2]: selector.add(point.astype(int))",
+}
+
+
+class Result(NamedTuple):
+    """The cost of one task."""
+
+    seconds: float
+    processor_seconds: float
+    gigabytes: float
+
+
+def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path) -> None:
+    """Write the folders `frames`, `depth` and `labels`."""
+    for name in ("frames", "depth", "labels"):
+        (root / name).mkdir()
+    for idx, image_rgb in enumerate(frames):
+        image = Image.fromarray(image_rgb).resize(size)
+        gray = np.array(image.convert("L").filter(ImageFilter.GaussianBlur(size[0] / 50)))
+        image.save(root / "frames" / f"{idx:05}.jpg", quality=95)
+        Image.fromarray(20 * gray.astype(np.uint16) + 500).save(root / "depth" / f"{idx:05}.png")
+        Image.fromarray(np.uint8(gray > np.quantile(gray, 0.8))).save(root / "labels" / f"{idx:05}.png")
+
+
+def measure(arguments: Sequence[str], inputs: Path) -> Result:
+    """Run Python in a new folder that links to the inputs."""
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
+        for each in inputs.iterdir():
+            Path(folder, each.name).symlink_to(each)
+        environment, start = os.environ | {"PYTHONPATH": str(cli.REPO_ROOT)}, time.perf_counter()
+        process = subprocess.Popen(
+            [sys.executable, *arguments], cwd=folder, env=environment, stdout=log, stderr=log
+        )
+        _, process.returncode, usage = os.wait4(process.pid, 0)
+        if process.returncode:
+            log.seek(0)
+            raise RunError(f"{' '.join(arguments)} failed: {log.read()}")
+        return Result(
+            time.perf_counter() - start, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e9
+        )
+
+
+def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result]:
+    """Print and return the cost of each task, interface and size."""
+    prog = "python -m benchmarks.benchmark_speed"
+    parser = cli.Parser(__doc__, usage="VIDEO [options]", examples=EXAMPLES, prog=prog)
+    parser.add_argument("video", type=Path, metavar="VIDEO", help="read this video file or folder of frames")
+    parser.add_argument("--n_frames", type=positive_int, default=12, help="use this many frames")
+    names = list(COMMANDS | PROGRAMS)
+    parser.add_argument("--tasks", nargs="+", choices=names, metavar="TASK", help=f"run only some of {names}")
+    args = parser.parse_args(argv)
+    tasks = {
+        (name, "command"): [str(cli.REPO_ROOT / line.split()[0]), *line.split()[1:]]
+        for name, line in COMMANDS.items()
+    }
+    tasks |= {(name, "Python"): ["-c", PRELUDE + program] for name, program in PROGRAMS.items()}
+    frames, results = list(islice(open_video(args.video).read(), args.n_frames)), {}
+    print("task,interface,size,seconds,processor_seconds,gigabytes")
+    for size, pixels in SIZES.items():
+        with tempfile.TemporaryDirectory() as inputs:
+            write_inputs(frames, pixels, Path(inputs))
+            for name, interface in sorted(tasks, key=lambda task: names.index(task[0])):
+                if name in (args.tasks or names):
+                    result = results[name, interface, size] = measure(tasks[name, interface], Path(inputs))
+                    print(name, interface, size, "{:.1f},{:.1f},{:.2f}".format(*result), sep=",", flush=True)
+    return results
+
+
+if __name__ == "__main__":
+    cli.run(main)
