@@ -19,7 +19,7 @@ import numpy as np
 
 from benchmarks.benchmark_propagation import region_similarity
 from benchmarks.convert_videos import Video, read_videos
-from benchmarks.whole_videos import connect
+from benchmarks.whole_videos import find_objects, open_source
 from lib.cli.types import existing_dir
 from lib.files.images import read_image
 from lib.runtime.memory import keep_freed_memory
@@ -91,7 +91,7 @@ def main(argv: Sequence[str] | None = None) -> np.ndarray:
     print("video,j,j_of_mog2,n_labels,seconds_per_frame")
     for video in videos:
         start = time.process_time()
-        labels = connect("fast_flow", video, frame_gap="auto").moving_objects()
+        labels = find_objects(open_source("fast_flow", video))
         seconds = (time.process_time() - start) / len(labels)
         images, truths = read_annotated(video)
         ours = score_masks((labels[idx] > 0 for idx in sorted(video.masks)), truths)

@@ -65,7 +65,9 @@ def measure_training(folder: Path, device: torch.device, bsds_root: Path, n_crop
     n_steps = 2 if device.type == "cpu" else 60
     options = [f"--train_iter={n_steps}", f"--log_interval={n_steps // 2}", f"--batchsize={n_crops}"]
     options += ["--crop_size=256", f"--bsds_root={bsds_root}", f"--nworkers={min(os.cpu_count() or 1, 12)}"]
-    train_base_model.main([*options, f"--device={device}", f"--out_dir={folder / 'log'}", "--quiet"])
+    train_base_model.main(
+        [*options, "--recipe=original", f"--device={device}", f"--out_dir={folder / 'log'}", "--quiet"]
+    )
     lines = [json.loads(line) for line in (folder / "log" / "log.jsonl").read_text().splitlines()]
     last = [line for line in lines if "images_per_s" in line][-1]
     print(

@@ -28,15 +28,17 @@ import torch.nn.functional as F
 from scipy.spatial import KDTree
 
 from benchmarks.convert_videos import READERS, VOID_LABEL, Video, read_videos
-from benchmarks.whole_videos import connect, track
+from benchmarks.whole_videos import find_objects, open_source, track
 from lib.cli.types import existing_dir, positive_int
 from lib.files.images import read_image
 from lib.networks.detector import ContourNetwork
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.runtime.memory import keep_freed_memory
 from lib.video.discovery.motion import measure_motion
+from lib.video.discovery.tracks import list_nodes, spread_track
+from lib.video.mask_graph import MaskGraph
+from lib.video.regions import no_progress
 from lib.video.tracks import count_overlaps
-from ssn_superpixels import VideoGraph
 
 N_TRACKED = 200  # superpixels per frame, the default of the command
 BOUNDARY_TOLERANCE = 0.008  # of the diagonal of a frame
@@ -164,20 +166,19 @@ def score_video(method: str, video: Video, interval: float = math.inf, weights: 
     if method in BASELINES:
         masks = BASELINES[method](video, *next(iter(given.items())))
     else:
-        graph, built = connect(method, video, weights), time.process_time()
-        masks = graph.propagate(given, ignore_label=VOID_LABEL)
+        graph, built = open_source(method, video, weights).connect(no_progress, given), time.process_time()
+        masks = np.stack([mask for _, mask in graph.iter_masks(given, VOID_LABEL, corrected=given)])
     seconds = [(time.process_time() - each) / len(video.frames) for each in (start, built)]
     return Result(score_objects(video, given, masks), *seconds)
 
 
-def threshold_motion(graph: VideoGraph, threshold: float) -> np.ndarray:
+def threshold_motion(graph: MaskGraph, threshold: float) -> np.ndarray:
     """Return the masks (T, H, W) of the regions that probably move, without clicks or propagation."""
-    frames, pictures = graph._linked.frames, graph._linked.read_pictures()
-    masks = [
-        frame.upsample((motion > threshold).astype(np.int32).take(frame.graph.leaves), picture) > 0
-        for frame, motion, picture in zip(frames, measure_motion(frames), pictures, strict=True)
-    ]
-    return np.stack(masks)
+    indices = range(len(graph.frames))
+    nodes = list_nodes(graph.frames, indices)
+    motion = measure_motion([graph.frames[idx] for idx in nodes])
+    moving = spread_track({idx: own > threshold for idx, own in enumerate(motion)}, nodes, indices)
+    return np.stack([mask > 0 for _, mask in graph.iter_tracks([moving], indices)])
 
 
 def score_foreground(video: Video, masks: np.ndarray) -> dict[int, np.ndarray]:
@@ -195,12 +196,13 @@ def score_moving_objects(
 ) -> dict[str, Result]:
     """Evaluate the first moving object, all of them, and a threshold on the motion, on the same graph."""
     start = time.process_time()
-    graph, built = connect(model, video, weights, "auto"), time.process_time()
-    labels, searched = graph.moving_objects(), time.process_time()
+    source = open_source(model, video, weights)
+    graph, built = source.connect(no_progress), time.process_time()
+    labels, searched = find_objects(source), time.process_time()
     moving, thresholded = threshold_motion(graph, threshold), time.process_time()
 
     def score(masks: np.ndarray, seconds: float) -> Result:
-        times = (built - start + seconds) / len(graph), seconds / len(graph)
+        times = (built - start + seconds) / len(labels), seconds / len(labels)
         return Result(score_foreground(video, masks), *times)
 
     return {

@@ -28,7 +28,7 @@ from lib.video.annotation.state import State
 from lib.video.annotation.storage import read_state, write_state
 from lib.video.annotation.video_annotation import watch_progress
 from lib.video.discovery.motion import check_motion_channels
-from lib.video.discovery.objects import StageProgress
+from lib.video.regions import StageProgress
 
 Clicks = tuple[Click, ...]  # as `Marks.numbered_clicks`
 Report = Callable[[str, int, int], None]  # It takes a stage, and the numbers of finished and of all frames.

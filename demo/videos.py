@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lib.files.videos import open_video
-from lib.runtime.errors import InputError, missing_path, need, size_text
+from lib.files.videos import count_packets, open_video
+from lib.runtime.errors import InputError, missing_path, size_text
 
 if TYPE_CHECKING:
     from lib.files.videos import Video
 
-MAX_FRAMES = 500  # Their graph takes about 2 GB of memory.
+MAX_FRAMES = 3000  # Their masks take about 2 GB of memory, and their graph up to 5 GB of disk space.
 MAX_FRAME_MEGAPIXELS = 2.1  # Full HD
 
 _ADVICE = "or use propagate_masks.py"
@@ -21,7 +19,6 @@ _ADVICE = "or use propagate_masks.py"
 
 def open_within_limits(path: Path, max_megapixels: float) -> Video:
     """Open a video file. Raises `InputError` if it is damaged, too long, or has too large frames."""
-    from lib.files.videos import NEEDS_AV
 
     def check(n_frames: int, shape: tuple[int, int]) -> None:
         if shape[0] * shape[1] > max_megapixels * 1e6:
@@ -38,17 +35,8 @@ def open_within_limits(path: Path, max_megapixels: float) -> Video:
     if path.suffix.lower() == ".zip":
         raise InputError(f'{path.name} is not a video; open its video, and then press "Load saved work"')
     # `open_video` decodes every frame, which takes minutes for a film. Counting packets rejects it at once.
-    av = need("av", NEEDS_AV)
-    with (
-        suppress(av.FFmpegError, OSError, UnicodeError),  # `open_video` explains what is wrong.
-        path.open("rb") as file,
-        av.open(file, options={"protocol_whitelist": "none"}) as container,  # A playlist opens no other file.
-    ):
-        stream = container.streams.best("video")
-        if stream is not None and stream.codec_context is not None:
-            n_packets = sum(1 for _ in islice(container.demux(stream), 3 * MAX_FRAMES))
-            shape = stream.codec_context.height, stream.codec_context.width
-            check(n_packets // 2, shape)  # An interlaced frame may have two packets.
+    n_packets, shape = count_packets(path, limit=3 * MAX_FRAMES)
+    check(n_packets // 2, shape)
     video = open_video(path)
     check(len(video), next(video.read_raw()).shape)
     if len(video) < 2:

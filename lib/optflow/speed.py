@@ -75,21 +75,22 @@ def choose_frame_gaps(video: Video, settings: FlowSettings) -> FlowSettings:
     """Measure the speeds in each shot of a video, and return the settings with the gap of each frame."""
 
     def read_usable() -> Iterator[np.ndarray]:
-        frames = tqdm(video.read(), "measuring the motion", len(video), leave=False, disable=hides_progress())
+        frames = tqdm(video.read(), "measuring the motion", len(video), delay=1, disable=hides_progress())
         with suppress(InputError):  # An unusable frame is reported when it is segmented.
             yield from map(to_uint8, frames)
 
     gaps: list[int] = []
     for gap, distances in survey_shots(read_usable(), len(video), map, single_shot=settings.single_shot):
-        log_gap(video.name, gap, range(len(gaps), len(gaps) + len(distances)))
+        log_gap(video, gap, range(len(gaps), len(gaps) + len(distances)))
         gaps += len(distances) * [gap]
     gaps += (len(video) - len(gaps)) * [1]
     return settings._replace(frame_gap=max(gaps), chosen_gaps=gaps, chooses_gap=False)
 
 
-def log_gap(name: str, gap: int, shot: range) -> None:
+def log_gap(video: Video, gap: int, shot: range) -> None:
     """Log the gap that was chosen for a shot of a video."""
-    logger.info("%s: chose a frame gap of %d for frames %d to %d", name, gap, shot[0], shot[-1])
+    first, last = video.first_number + shot[0], video.first_number + shot[-1]
+    logger.info("%s: chose a frame gap of %d for frames %d to %d", video.name, gap, first, last)
 
 
 def survey_shots(

@@ -18,7 +18,7 @@ from lib.runtime.scalars import to_count
 from lib.runtime.threads import count_threads, worker_threads
 from lib.segmenter import Segmenter
 from lib.video.discovery.motion import check_motion_channels
-from lib.video.discovery.objects import StageProgress, find_moving_objects
+from lib.video.discovery.objects import find_moving_objects
 from lib.video.discovery.proposals import Proposal
 from lib.video.discovery.ratings import MovingObject
 from lib.video.discovery.tracks import Track, follow_proposal, list_nodes, spread_track
@@ -26,7 +26,7 @@ from lib.video.filling import Masked, fill_masks
 from lib.video.frames import FrameFiles, read_frames
 from lib.video.propagation.masks import check_masks, propagate_shots
 from lib.video.propagation.propagator import Propagator
-from lib.video.regions import FrameRegions, find_shots
+from lib.video.regions import FrameRegions, StageProgress, find_shots
 from lib.video.storage import LazyFrames
 
 
@@ -62,6 +62,7 @@ class MaskGraph:
         partial: bool = False,
         corrected: Collection[int] = (),
         guessed: Mapping[int, np.ndarray] | None = None,
+        names_labels: bool = True,
     ) -> Iterator[Masked]:
         """Yield each frame (H, W, 3) with its mask of `VideoGraph.propagate`; see also `propagate_shots`."""
         results = propagate_shots(
@@ -73,6 +74,8 @@ class MaskGraph:
             partial=partial,
             corrected=corrected,
             guessed=guessed or {},
+            first_number=self._video.first_number,
+            names_labels=names_labels,
         )
         return self._fill(results, self.frames)
 

@@ -163,6 +163,11 @@ class FrameRegions:
         return None if self.graph.contours is None else self.graph.contours / np.float32(255)
 
 
+def no_progress(stage: str, items: Iterable, n_items: int) -> Iterable:
+    """Return a loop as it is; a `StageProgress` that shows nothing."""
+    return items
+
+
 def link_frames(
     previous: FrameRegions, frame: FrameRegions, step: np.ndarray, scale: float = 1
 ) -> FrameRegions:

@@ -30,11 +30,10 @@ from lib.runtime.errors import InputError, count_text, need, size_text
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import count_threads, worker_threads
 from lib.segmenter import Segmenter
-from lib.video.discovery.objects import StageProgress
 from lib.video.frames import map_until_stopped, of_one_size
 from lib.video.linking import oversegment_frame, plan_frame
 from lib.video.propagation.propagator import Propagator
-from lib.video.regions import FrameRegions, link_frames
+from lib.video.regions import FrameRegions, StageProgress, link_frames
 from lib.video.storage import FrameStore, LazyFrames, check_disk
 
 logger = logging.getLogger(__name__)
@@ -42,7 +41,6 @@ logger = logging.getLogger(__name__)
 _N_PIXELS = 480 * 854  # Larger frames are downsampled to about this size, on which the networks were trained.
 _MAX_DISTANCE = 16  # from node to node, in the pixels of `survey_shots`; chosen on SBI2015 and DAVIS 2016 val
 _PIXEL_BYTES, _REGION_BYTES = 6, 310  # of a stored node
-_ADVICE = "select fewer frames with `first` and `last`, or downsample them more with `reduce`"
 
 
 class _Survey(NamedTuple):
@@ -88,29 +86,23 @@ class FrameSampler:
     ) -> None:
         self._segmenter, self._flow, self._propagator = segmenter, flow, propagator
         self.shape, self._frame_step = next(video.read_raw()).shape, frame_step
-        self._scale = _choose_scale(segmenter, self.shape) if reduce is None else reduce
-        self.video, self._small, small_shape = video, video, self.shape
+        self._scale, self._n_pixels, _ = _plan_nodes(segmenter, self.shape, reduce)
+        self._check_disk = partial(check_graph_size, segmenter, self.shape, reduce, len(video))
+        self.video = self._small = video
         if self._scale > 1:
-            small_shape = _divide(self.shape, self._scale)
             self.video = replace(video, read_raw=partial(_read_shown, video), value_range=None)
             self._small = replace(self.video, read_raw=partial(_downsample, self.video, self._scale))
-        self._n_pixels, n_regions = plan_frame(segmenter, small_shape)[1:]
-        self._node_bytes = _PIXEL_BYTES * self._n_pixels + _REGION_BYTES * n_regions
-        self._store, self._survey = FrameStore(), None
+        self._store = FrameStore()
+        self._survey: _Survey | None = None
         self._keys: dict[int, int] = {}  # of the nodes in the store
         self._inserted: dict[tuple[int, ...], dict[int, int]] = {}  # the same for two nodes with more between
-
-    def find_gaps(self, progress: StageProgress) -> list[int]:
-        """Return the frame gap of each frame of the video."""
-        survey = self._measure(progress)
-        return np.repeat(survey.gaps, np.diff(survey.copies)).tolist()
 
     def connect(self, keyframes: Collection[int], progress: StageProgress) -> Sequence[FrameRegions]:
         """Return the regions of each frame of the video. The `keyframes` are nodes too."""
         if not self._keys:
-            self._check_disk(len(self.video) / self._frame_step)  # The survey reads all frames.
+            self._check_disk(self._frame_step)  # The survey reads all frames.
             survey = self._measure(progress)
-            self._check_disk(len(survey.nodes))
+            self._check_disk(len(self.video) / len(survey.nodes))
             (self._keys,) = self._build([survey.nodes], "building the graph", progress)
         survey, keys = self._measure(progress), dict(self._keys)
         added = np.setdiff1d(np.searchsorted(survey.copies, list(keyframes), "right") - 1, survey.nodes)
@@ -142,9 +134,6 @@ class FrameSampler:
         )
         return replace(frame, origins=None, is_repeat=True, lag=lag) if is_repeat else frame
 
-    def _check_disk(self, n_nodes: float) -> None:
-        check_disk(n_nodes * self._node_bytes, f"the graph of {len(self.video)} frames", _ADVICE)
-
     def _measure(self, progress: StageProgress) -> _Survey:
         """Find the repeats, the shots and their gaps, and choose the nodes."""
         if self._survey is not None:
@@ -166,7 +155,7 @@ class FrameSampler:
         for gap, distances in surveyed:
             shot = range(len(gaps), len(gaps) + len(distances))
             if self._flow.chooses_gap:
-                log_gap(self.video.name, gap, range(copies[shot.start], copies[shot.stop]))
+                log_gap(self.video, gap, range(copies[shot.start], copies[shot.stop]))
             shots += len(shot) * [shot]
             gaps += len(shot) * [gap if self._flow.chooses_gap else self._flow.frame_gap]
             chosen = choose_nodes(copies[shot.start : shot.stop], distances, self._frame_step)
@@ -256,11 +245,23 @@ def choose_nodes(times: Sequence[int], distances: Sequence[float], frame_step: i
     return sorted({*nodes, len(times) - 1})
 
 
-def _choose_scale(segmenter: Segmenter, shape: tuple[int, int]) -> float:
-    """Return by how much frames are downsampled. Times the factor of the model, it is a whole number."""
-    scale = max(1, math.sqrt(math.prod(shape) / _N_PIXELS))
-    factor = plan_frame(segmenter, _divide(shape, scale))[0]
-    return round(scale * factor) / factor
+def check_graph_size(
+    segmenter: Segmenter, shape: tuple[int, int], reduce: int | None, n_frames: int, mean_step: float
+) -> None:
+    """Raise an InputError if the nodes of a video with frames (H, W) would not fit on the disk."""
+    _, n_pixels, n_regions = _plan_nodes(segmenter, shape, reduce)
+    n_bytes = n_frames / mean_step * (_PIXEL_BYTES * n_pixels + _REGION_BYTES * n_regions)
+    advice = "select fewer frames with `first` and `last`, or downsample them more with `reduce`"
+    check_disk(n_bytes, f"the graph of {n_frames} frames", advice)
+
+
+def _plan_nodes(segmenter: Segmenter, shape: tuple[int, int], reduce: float | None) -> tuple[float, int, int]:
+    """Return by how much frames are downsampled, and about how many pixels and regions a node has."""
+    if reduce is None:  # Times the factor of the model, this is a whole number, by which masks are upsampled.
+        scale = max(1, math.sqrt(math.prod(shape) / _N_PIXELS))
+        factor = plan_frame(segmenter, _divide(shape, scale))[0]
+        reduce = round(scale * factor) / factor
+    return reduce, *plan_frame(segmenter, _divide(shape, reduce))[1:]
 
 
 def _divide(shape: tuple[int, int], scale: float) -> tuple[int, int]:

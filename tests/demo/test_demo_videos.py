@@ -27,6 +27,7 @@ from helpers import write_video
 from lib.files.videos import open_video
 from lib.interactive.objects import EditedLabels
 from lib.runtime.errors import InputError
+from lib.video import sampling
 from lib.video.annotation import source
 from lib.video.annotation.source import VideoSource
 from scenes import make_two_disks
@@ -82,7 +83,7 @@ def test_an_object_can_start_in_any_frame(propagated):
 
 def test_a_correction_stays_and_reuses_the_graph(propagated, monkeypatch):
     video, marks, masks = propagated
-    monkeypatch.setattr(source, "LinkedVideo", None)
+    monkeypatch.setattr(sampling, "survey_shots", None)
     corrected = click(video, marks._replace(name="object 1"), 2, 3)
     labels = video.labels(corrected, 2)
     assert iou(labels != masks[2], TRUTH[2] == 3) > 0.85
@@ -210,10 +211,10 @@ def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypa
     propagate(video, first, lambda *_: seen.append(video.labels(marks, 2)))
     visitors.expire(visitor.last_seen + 25 * 3600)
     monkeypatch.setattr("demo.objects.apply_last_click", None)
-    monkeypatch.setattr(source, "LinkedVideo", Mock(wraps=source.LinkedVideo))
+    monkeypatch.setattr(sampling, "survey_shots", Mock(wraps=sampling.survey_shots))
     assert iou(video.labels(marks.undo(), 2) == 1, TRUTH[2] == 3) > 0.85
     np.testing.assert_array_equal(propagate(video, marks)[2], seen[0])
-    assert source.LinkedVideo.called
+    assert sampling.survey_shots.called
 
 
 @pytest.mark.slow
@@ -270,7 +271,7 @@ def test_a_click_uses_the_flow_of_its_frame(frame, tmp_path):
 
 
 def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
-    graphs, build = [], source.LinkedVideo
+    graphs, build = [], source.FrameSampler
 
     def build_and_watch(*inputs, **options):
         graph = build(*inputs, **options)
@@ -281,7 +282,7 @@ def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
         if (stage, n_finished, n_frames) == ("Propagating", 2, 5):
             visitor.close_video()
 
-    monkeypatch.setattr(source, "LinkedVideo", build_and_watch)
+    monkeypatch.setattr(source, "FrameSampler", build_and_watch)
     visitor = Visitor()
     visitor.video = open_clip(tmp_path)
     with pytest.raises(CancelledError):

@@ -8,16 +8,13 @@ import numpy as np
 import pytest
 
 from lib.video.annotation.source import VideoSource
+from lib.video.regions import no_progress
 from lib.video.sources import accept_video
 from scenes import ASTRONAUT, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
 FAST, FAST_FLOW = map(Segmenter.from_checkpoint, ("fast", "fast_flow"))
 FRAMES, TRUTH = move_disks([[(48, 30 + 3 * t) for t in range(13)]])
-
-
-def no_progress(stage, items, n_items):
-    return items
 
 
 def open_source(frames, segmenter=FAST_FLOW, **options):

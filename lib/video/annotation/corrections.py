@@ -27,7 +27,7 @@ from lib.video.annotation.state import (
     keep_stated,
     unite,
 )
-from lib.video.discovery.objects import StageProgress
+from lib.video.regions import StageProgress
 
 logger = logging.getLogger(__name__)
 

@@ -12,21 +12,21 @@ from lib.datasets.folder import without_placeholders
 from lib.files.atomic import own_folder, prepare_out_dir
 from lib.files.marks import KEYFRAME, PARTIAL, has_mark, read_guessed
 from lib.files.pairing.sequences import name_frames
-from lib.files.videos import open_video
-from lib.optflow.settings import FrameGap
-from lib.runtime.defaults import VOID
-from lib.runtime.errors import count_text
+from lib.files.videos import Video, count_packets, open_video, select_frames
+from lib.runtime.defaults import DEFAULT_FRAME_STEP, VOID
+from lib.runtime.errors import InputError, count_text
 from lib.runtime.notices import RESULT, hides_progress
 from lib.runtime.signals import preparing_run
 from lib.segmenter import Segmenter
 from lib.video.annotation.mask_folder import MaskFolder
+from lib.video.annotation.source import VideoSource
 from lib.video.annotation.video_annotation import VideoAnnotation
 from lib.video.discovery.motion import check_motion_channels
-from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, default_flow, show_progress
+from lib.video.linking import show_progress
 from lib.video.propagation.keyframe_files import read_keyframes, reject_missing_frames
 from lib.video.propagation.masks import check_masks
 from lib.video.propagation.propagator import load_propagator
+from lib.video.sampling import check_graph_size
 
 logger = logging.getLogger(__name__)
 
@@ -40,19 +40,21 @@ def propagate_masks(
     *,
     corrections: Sequence[str] | None = None,
     partial: bool = False,
-    single_shot: bool = False,
     propagation_weights: Path | None = None,
-    frame_gap: FrameGap | None = None,
+    first: int = 0,
+    last: int | None = None,
+    **options: Any,
 ) -> list[Path]:
     """Write `masks/`, `overlay.mp4` and `objects.csv` for a video and its labels; return the mask files.
 
     `corrections` lists the folders of edited outputs. If it is None, these are guessed among the labels. See
-    `VideoGraph` for the other keywords. Raises `InputError` before any network runs if the labels cannot be
-    used, or would be overwritten.
+    `VideoAnnotation` for the other keywords. Raises `InputError` before any network runs if the labels cannot
+    be used, or would be overwritten.
     """
-    flow = default_flow(segmenter, frame_gap)
     with preparing_run():
-        video, propagator = open_video(path), load_propagator(propagation_weights)
+        video = _open_video(segmenter, path, first=first, last=last, **options)
+        clip = select_frames(video, first, last)
+        source = VideoSource(segmenter, clip, load_propagator(propagation_weights), **options)
         frames, shape = video.files or name_frames(path, len(video)), next(video.read_raw()).shape
         edited = find_corrections(corrections or (), places, path, len(video))
         labels = find_frame_labels(places, path, len(video), None if corrections is None else edited.values())
@@ -78,27 +80,27 @@ def propagate_masks(
             corrections=None if corrections is None else edited,
         )
         saved = {idx: read_guessed(own[0].file) for idx, own in labels.items() if idx not in edited}
-        guessed = {idx: each for idx, each in saved.items() if each is not None and each.shape == shape}
-        check_masks(keyframes.masks, (len(video), *shape), VOID)
-        folder = MaskFolder(out_dir, video, [*annotations, *edited.values()])
-    if not any(mask.max() > 0 for mask in keyframes.masks.values()):
+        guessed = {
+            idx - first: each for idx, each in saved.items() if each is not None and each.shape == shape
+        }
+        masks = {idx - first: mask for idx, mask in keyframes.masks.items() if 0 <= idx - first < len(clip)}
+        if keyframes.masks and not masks:
+            raise InputError(
+                f"no frame from `first` to `last` is annotated, but frame {min(keyframes.masks)} is"
+            )
+        check_masks(masks, (len(clip), *shape), VOID)
+        folder = MaskFolder(out_dir, clip, [*annotations, *edited.values()])
+    if not any(mask.max() > 0 for mask in masks.values()):
         logger.warning("the annotations contain no object, so all masks will be empty")
-    elif (
-        len(keyframes.masks) == len(video)
-        and not partial
-        and all(mask.min() > VOID for mask in keyframes.masks.values())
-    ):
+    elif len(masks) == len(clip) and not partial and all(mask.min() > VOID for mask in masks.values()):
         logger.warning("every frame is annotated; keep only the masks that you want to propagate")
 
     with own_folder(out_dir):
-        graph = LinkedVideo(
-            segmenter, video, FrameFiles(), flow, propagator=propagator, single_shot=single_shot
-        )
-        results = graph.iter_masks(
-            keyframes.masks, VOID, partial=partial, corrected=complete, guessed=guessed
-        )
-        folder.write(show_progress("propagating", results, len(video)), keyframes)
-    counts = f"{count_text(len(video), 'frame')}, {len(keyframes.masks)} of them annotated"
+        graph, corrected = source.connect(show_progress, masks), {idx - first for idx in complete}
+        results = graph.iter_masks(masks, VOID, partial=partial, corrected=corrected, guessed=guessed)
+        watched = show_progress("propagating", results, len(clip))
+        folder.write(watched, keyframes, options=dict(options, first=first, last=last))
+    counts = f"{count_text(len(clip), 'frame')}, {len(masks)} of them annotated"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, out_dir / "masks", folder.overlay)
     return folder.masks
 
@@ -109,8 +111,8 @@ def write_moving_objects(
     """Write the outputs of `propagate_masks` for `VideoAnnotation.add_moving_objects`; return the masks."""
     check_motion_channels(segmenter.model.n_motion_features)
     with preparing_run():
-        video = open_video(path)
-        annotation, folder = VideoAnnotation(segmenter, video, **options), MaskFolder(out_dir, video)
+        annotation = VideoAnnotation(segmenter, _open_video(segmenter, path, **options), **options)
+        folder = MaskFolder(out_dir, annotation._source.video)
         prepare_out_dir(out_dir)
     with tqdm(disable=hides_progress()) as bar:
 
@@ -122,6 +124,15 @@ def write_moving_objects(
 
         n_objects = len(annotation.add_moving_objects(max_objects, progress=show))
         annotation.save(out_dir, progress=show)
-    counts = f"{count_text(len(video), 'frame')}, {count_text(n_objects, 'moving object')}"
+    counts = f"{count_text(len(annotation), 'frame')}, {count_text(n_objects, 'moving object')}"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, out_dir / "masks", folder.overlay)
     return folder.masks
+
+
+def _open_video(segmenter: Segmenter, path: Path, **options: Any) -> Video:
+    """Open a video. That decodes all frames, so a file whose graph cannot fit is rejected before."""
+    n_packets, shape = count_packets(path, None if options.get("last") is None else options["last"] + 1)
+    if (n_frames := n_packets - options.get("first", 0)) > 0 and min(shape) > 0:
+        step = options.get("frame_step", DEFAULT_FRAME_STEP)
+        check_graph_size(segmenter, shape, options.get("reduce"), n_frames, step)
+    return open_video(path)

@@ -124,7 +124,7 @@ class MaskFolder:
             if idx in thumbnails:
                 thumbnails[idx] = _to_thumbnail(image_rgb).tobytes().hex()
             time = None if video.stated_times is None else round(float(video.stated_times[idx]), 6)
-            frame = {"frame": idx, "time": time, "mask": self.masks[idx].name}
+            frame = {"frame": video.first_number + idx, "time": time, "mask": self.masks[idx].name}
             return draw_masks(image_rgb, mask), [frame | row for row in measure_objects(mask)]
 
         with (
@@ -149,7 +149,8 @@ def choose_format(highest_label: int) -> AnnotatedFrames:
 
 def name_masks(folder: Path, video: Video) -> list[Path]:
     """Return the mask file of each frame."""
-    return [folder / f"{frame.stem}.png" for frame in video.files or name_frames(Path("video"), len(video))]
+    frames = video.files or name_frames(Path("video"), video.first_number + len(video))[video.first_number :]
+    return [folder / f"{frame.stem}.png" for frame in frames]
 
 
 def read_json(file: Path) -> dict[str, Any]:

@@ -2,13 +2,13 @@
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
-from itertools import islice
 from numbers import Integral
 
 import numpy as np
 
-from lib.files.videos import Video
-from lib.optflow.settings import FlowSettings, FrameGap
+from lib.files.videos import Video, select_frames
+from lib.optflow.settings import FrameGap
+from lib.optflow.speed import choose_frame_gaps
 from lib.optflow.window import MAX_COPIES, FrameWindow
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.runtime.defaults import DEFAULT_FRAME_STEP, VOID
@@ -16,17 +16,19 @@ from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 from lib.video.discovery.motion import check_motion_channels
-from lib.video.discovery.objects import StageProgress
-from lib.video.linking import N_SPIXELS, default_flow, show_progress
+from lib.video.linking import N_SPIXELS, default_flow
 from lib.video.mask_graph import MaskGraph
 from lib.video.propagation.masks import measure_labels
 from lib.video.propagation.propagator import Propagator, load_propagator
+from lib.video.regions import StageProgress
 from lib.video.sampling import FrameSampler
 from lib.video.tracking import check_segmenter
 
+_N_SURVEYED = 500  # frames whose speed is measured at once for a click, which must not wait for a long video
+
 
 class VideoSource:
-    """What one model computes for a video. See `VideoGraph` for the arguments."""
+    """What one model computes for a video. See `VideoAnnotation` for the arguments."""
 
     def __init__(
         self,
@@ -46,6 +48,7 @@ class VideoSource:
         self.segmenter, self.video, self._propagator = segmenter, video, propagator or load_propagator()
         self._flow = default_flow(segmenter, frame_gap)._replace(single_shot=single_shot)
         self._sampler = FrameSampler(segmenter, video, self._flow, self._propagator, reduce, frame_step)
+        self._gaps: dict[int, int] = {}  # for `segment`
         self._latest: tuple[tuple[int, int], Superpixels] | None = None
 
     def connect(self, progress: StageProgress, keyframes: Collection[int] = ()) -> MaskGraph:
@@ -67,7 +70,7 @@ class VideoSource:
     ) -> Iterator[np.ndarray]:
         """Return the mask (H, W) of each frame for complete keyframes; see `propagate_shots`."""
         results = self.connect(progress, masks).iter_masks(
-            masks, VOID, corrected=masks.keys(), guessed=guessed
+            masks, VOID, corrected=masks.keys(), guessed=guessed, names_labels=False
         )
         return (mask for _, mask in results)
 
@@ -95,13 +98,13 @@ class VideoSource:
     def segment(self, idx: int, n_spixels: int) -> Superpixels:
         """Return the superpixels of a frame. They need only the frames around it, and not the graph."""
         if self._latest is None or self._latest[0] != (idx, n_spixels):
-            settings, value_range = self._choose_gaps(), self.video.value_range
-            reach = settings.frame_gap + MAX_COPIES if settings.is_model_input else 0
-            first = max(0, idx - reach)
-            images = list(islice(self.video.read_raw(), first, idx + reach + 1))
+            gap = self._choose_gap(idx)
+            reach = gap + MAX_COPIES if self._flow.is_model_input else 0
+            first, value_range = max(0, idx - reach), self.video.value_range
+            images = list(select_frames(self.video, first, idx + reach).read_raw())
             inputs = Inputs(images[idx - first], value_range=value_range)
-            if settings.is_model_input:
-                settings = settings._replace(chosen_gaps=settings.chosen_gaps[first:])
+            if self._flow.is_model_input:
+                settings = self._flow._replace(frame_gap=gap)
                 window = FrameWindow(
                     images.__getitem__, len(images), settings, None, value_range, joins_copies=True
                 )
@@ -109,8 +112,11 @@ class VideoSource:
             self._latest = (idx, n_spixels), self.segmenter(inputs, n_spixels)
         return self._latest[1]
 
-    def _choose_gaps(self) -> FlowSettings:
+    def _choose_gap(self, idx: int) -> int:
         if not self._flow.chooses_gap:
-            return self._flow
-        gaps = self._sampler.find_gaps(show_progress)
-        return self._flow._replace(frame_gap=max(gaps), chosen_gaps=gaps, chooses_gap=False)
+            return self._flow.frame_gap
+        if idx not in self._gaps:
+            first = idx - idx % _N_SURVEYED
+            block = select_frames(self.video, first, first + _N_SURVEYED - 1)
+            self._gaps.update(enumerate(choose_frame_gaps(block, self._flow).chosen_gaps, first))
+        return self._gaps[idx]

@@ -31,7 +31,7 @@ from lib.video.annotation.mask_folder import (
 )
 from lib.video.annotation.runs import Runs
 from lib.video.annotation.state import CARRIED, MAX_LABEL, Edit, State, Step, VideoObject
-from lib.video.discovery.objects import StageProgress
+from lib.video.regions import StageProgress
 
 _RGB = np.array([2**16, 2**8, 1])  # It turns a color into one number.
 

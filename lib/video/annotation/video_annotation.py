@@ -10,25 +10,26 @@ import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
 
-from lib.files.videos import Video
+from lib.files.videos import Video, select_frames
 from lib.interactive import prepare_clicks
 from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
 from lib.optflow.settings import FrameGap
 from lib.pipeline.preprocessing.image import Array, as_array
 from lib.pipeline.preprocessing.points import check_points
+from lib.runtime.defaults import DEFAULT_FRAME_STEP
 from lib.runtime.errors import InputError, count_text
 from lib.runtime.memory import check_memory
+from lib.runtime.scalars import to_builtin
 from lib.segmenter import Segmenter
 from lib.video.annotation.corrections import propagate_edits, search_objects
 from lib.video.annotation.mask_folder import RECORD, MaskFolder, read_json
 from lib.video.annotation.source import VideoSource
 from lib.video.annotation.state import MAX_LABEL, State
 from lib.video.annotation.storage import identify_saved, identify_state, read_state, write_state
-from lib.video.discovery.objects import StageProgress
 from lib.video.linking import N_SPIXELS
 from lib.video.propagation.propagator import load_propagator
+from lib.video.regions import StageProgress
 from lib.video.sources import MEMORY_ADVICE, accept_video
-from lib.video.tracking import check_segmenter
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +49,15 @@ class VideoAnnotation:
     ----------
     segmenter, frames, frame_gap, single_shot, propagation_weights
         See `VideoGraph`.
+    reduce : int, optional
+        Downsample the frames by this factor for the networks. The masks have the full size. 1 keeps tiny
+        objects. Default: large frames are downsampled to about 480p.
+    frame_step : int
+        Segment at least one of this many frames, all edited frames, and more where the motion is fast. The
+        masks of the others are warped along the optical flow. 1 segments every frame.
+    first, last : int, optional
+        Use only this range of the frames, counted from 0. The methods count from `first`, whereas the saved
+        files keep the numbers of their frames. Default: all frames.
 
     Examples
     --------
@@ -68,11 +78,23 @@ class VideoAnnotation:
         frame_gap: FrameGap | None = None,
         single_shot: bool = False,
         propagation_weights: str | Path | None = None,
+        reduce: int | None = None,
+        frame_step: int = DEFAULT_FRAME_STEP,
+        first: int = 0,
+        last: int | None = None,
     ) -> None:
-        check_segmenter(segmenter, N_SPIXELS)
         video = frames if isinstance(frames, Video) else accept_video(frames, None)
-        self._options: dict[str, Any] = {"frame_gap": frame_gap, "single_shot": single_shot}
-        self._source = VideoSource(segmenter, video, load_propagator(propagation_weights), **self._options)
+        video = select_frames(video, first, last)
+        options: dict[str, Any] = {
+            "frame_gap": frame_gap,
+            "single_shot": single_shot,
+            "reduce": reduce,
+            "frame_step": frame_step,
+        }
+        self._source = VideoSource(segmenter, video, load_propagator(propagation_weights), **options)
+        self._options = {
+            name: to_builtin(each) for name, each in dict(options, first=first, last=last).items()
+        }
         self._saved: frozenset[str | None] = frozenset()  # the work that was loaded or saved
         # The state after each edit. A propagation replaces the last state, so it is undone with that edit.
         self._stack: tuple[State, ...] = (State((len(video), *next(video.read_raw()).shape)),)
@@ -249,7 +271,7 @@ class VideoAnnotation:
         found = dict(enumerate(tracks, self._state.highest_label + 1))
         _check_label(max(found, default=1))
         for label, masks in found.items():
-            shown = np.flatnonzero([mask.area for mask in masks])
+            shown = self._source.video.first_number + np.flatnonzero([mask.area for mask in masks])
             logger.info("object %d: frames %05d to %05d", label, shown[0], shown[-1])
         self._stack += (self._state.add_found(found),)
         return list(found)

@@ -63,13 +63,13 @@ def complete_objects(
     objects = [each for each in objects if _differs(each.track, frames, changes)]
     labels = label_regions(frames, [each.track for each in objects])
     is_foreground = [each > 0 for each in labels]
-    for idx, change in enumerate(changes):
+    for idx, change in enumerate(progress("finding the foreground", changes, len(changes))):
         if change is not None:
             is_foreground[idx] = _find_foreground(frames[idx], is_foreground[idx], motion[idx], change)
             labels[idx] *= is_foreground[idx]
 
     completed = []
-    for track in group_foreground(frames, labels, is_foreground):
+    for track in group_foreground(frames, labels, is_foreground, progress):
         members = [each for each in objects if _continues(track, each, frames)]
         if members:
             track = {

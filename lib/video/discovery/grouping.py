@@ -7,7 +7,7 @@ of a frame.
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations
 
 import numpy as np
@@ -15,7 +15,7 @@ from scipy.cluster.hierarchy import DisjointSet
 from scipy.spatial.distance import cdist
 
 from lib.video.discovery.tracks import Track, label_components
-from lib.video.regions import FrameRegions
+from lib.video.regions import FrameRegions, StageProgress
 from lib.video.tracks import link_pairs
 
 # Two pieces of one size are apart if their gap exceeds this fraction of their width. A small piece next to a
@@ -30,10 +30,14 @@ Pairs = defaultdict[tuple[int, int], float]  # a sum for two pieces, the lower n
 
 
 def group_foreground(
-    frames: Sequence[FrameRegions], labels: Sequence[np.ndarray], is_foreground: Sequence[np.ndarray]
+    frames: Sequence[FrameRegions],
+    labels: Sequence[np.ndarray],
+    is_foreground: Sequence[np.ndarray],
+    progress: StageProgress,
 ) -> list[Track]:
     """Return a track for each object, given the labels (R,) of the known tracks, which start at 1."""
-    pieces, ties = _follow_pieces(frames, list(_extend_labels(frames, labels, is_foreground)))
+    extended = progress("grouping the foreground", _extend_labels(frames, labels, is_foreground), len(frames))
+    pieces, ties = _follow_pieces(frames, extended)
     durations, volumes = np.zeros((2, max(own.max() for own in pieces) + 1))
     conflicts, n_near, latest = Pairs(float), Pairs(float), dict[int, int]()
     for frame, own, known in zip(frames, pieces, labels, strict=True):
@@ -80,7 +84,7 @@ def _extend_labels(
 
 
 def _follow_pieces(
-    frames: Sequence[FrameRegions], labels: Sequence[np.ndarray]
+    frames: Sequence[FrameRegions], labels: Iterable[np.ndarray]
 ) -> tuple[list[np.ndarray], Pairs]:
     """Return the piece (R,) of each region, which is 0 for the background, and the overlaps of the pieces."""
     pieces: list[np.ndarray] = []

@@ -9,7 +9,8 @@ from scipy.special import expit
 
 from lib.pipeline.encoding.motion import remove_camera_motion
 from lib.runtime.errors import InputError
-from lib.video.regions import FrameRegions, count_embedding
+from lib.runtime.threads import Mapper
+from lib.video.regions import FrameRegions, StageProgress, count_embedding, no_progress
 
 # The logit of motion grows with the distance from the background in the embedding. Each pair holds the value
 # for the channels that separate the objects, and the value for the channels of motion.
@@ -32,29 +33,29 @@ def check_motion_channels(n_motion_features: int) -> None:
         )
 
 
-def measure_motion(frames: Sequence[FrameRegions]) -> list[np.ndarray]:
+def measure_motion(
+    frames: Sequence[FrameRegions], progress: StageProgress = no_progress, mapper: Mapper = map
+) -> list[np.ndarray]:
     """Return the probability (R,) that each region moves, for each frame of a shot without repeats."""
     own = list(_classify_regions(frames))
 
-    def link(idx: int) -> csr_array:  # from a frame to the next one
-        return frames[idx + 1].overlaps(frames[idx + 1].graph.leaves, frames[idx].graph.leaves)
+    def link(idx: int) -> tuple[int, csr_array]:  # from a frame to the next one
+        return idx, frames[idx + 1].overlaps(frames[idx + 1].graph.leaves, frames[idx].graph.leaves)
 
     def weigh(idx: int) -> np.ndarray:
         return np.column_stack([own[idx], np.ones_like(own[idx])])
 
     # The sum of the probabilities and its weight are carried along the flow, in both directions.
-    forward = [weigh(0)]
-    for idx in range(1, len(frames)):
-        carried = link(idx - 1) @ forward[-1] / frames[idx].graph.sizes[:, None]
-        forward.append(weigh(idx) + (_DECAY ** frames[idx - 1].duration * carried).astype(np.float32))
-    motion, later = [], np.zeros(1)
-    for idx in reversed(range(len(frames))):
-        motion.append((own[idx] + np.divide(*(forward.pop() + later).T)).astype(np.float32) / 2)
-        if idx:
-            overlaps, before = link(idx - 1), frames[idx - 1]
-            sizes = np.maximum(before.graph.sizes, overlaps.sum(axis=0))
-            later = _DECAY**before.duration * overlaps.T @ (weigh(idx) + later) / sizes[:, None]
-    return motion[::-1]
+    sums, steps = [weigh(0)], range(len(frames) - 1)
+    for idx, overlaps in progress("finding what moves", mapper(link, steps), len(steps)):
+        carried = _DECAY ** frames[idx].duration * overlaps @ sums[idx] / frames[idx + 1].graph.sizes[:, None]
+        sums.append(weigh(idx + 1) + carried.astype(np.float32))
+    carried = np.zeros(1)
+    for idx, overlaps in progress("tracing the motion back", mapper(link, reversed(steps)), len(steps)):
+        sizes = np.maximum(frames[idx].graph.sizes, overlaps.sum(axis=0))
+        carried = _DECAY ** frames[idx].duration * overlaps.T @ (weigh(idx + 1) + carried) / sizes[:, None]
+        sums[idx] += carried
+    return [(now + np.divide(*total.T)) / 2 for now, total in zip(own, sums, strict=True)]
 
 
 def resembles_parallax(

@@ -38,14 +38,14 @@ def find_moving_objects(
     frames: Sequence[FrameRegions],
     max_objects: int | None,
     progress: StageProgress,
-    mapper: Mapper = map,
+    mapper: Mapper,
 ) -> list[MovingObject]:
     """Return the objects of all shots, the most certain one first. Their masks do not overlap."""
     objects = []
     for shot in find_shots(frames):
         nodes = list_nodes(frames, shot)
         changing = LazyFrames(frames.__getitem__, nodes)
-        motion = measure_motion(changing)
+        motion = measure_motion(changing, progress, mapper)
         completed = complete_objects(
             search_shot(network, changing, motion, progress, mapper), changing, motion, progress, mapper
         )
@@ -89,7 +89,10 @@ def _follow_seeds(
     mapper: Mapper,
 ) -> Iterator[tuple[int, Track]]:
     """Yield the keyframe and the track of each seed that no track covers yet, or those of its members."""
-    seeds, is_covered = rank_seeds(frames, proposals), [np.zeros(len(frame), bool) for frame in frames]
+    seeds, is_covered = (
+        rank_seeds(frames, proposals, progress, mapper),
+        [np.zeros(len(frame), bool) for frame in frames],
+    )
     tracks: list[Track] = []
 
     def is_open(seed: Proposal) -> bool:

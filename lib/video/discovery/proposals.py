@@ -8,7 +8,8 @@ import numpy as np
 from scipy.ndimage import distance_transform_edt
 
 from lib.interactive.selector import ClickedImage, create_selector
-from lib.video.regions import FrameRegions
+from lib.runtime.threads import Mapper
+from lib.video.regions import FrameRegions, StageProgress
 
 # A frame is clicked until this many proposals were below this quality. Clutter thus takes little time, and
 # the number of distinct objects has no limit.
@@ -47,14 +48,25 @@ def propose_objects(frame_idx: int, frame: FrameRegions, motion: np.ndarray) -> 
         yield Proposal(frame_idx, mask, quality)
 
 
-def rank_seeds(frames: Sequence[FrameRegions], proposals: Mapping[int, list[Proposal]]) -> list[Proposal]:
+def rank_seeds(
+    frames: Sequence[FrameRegions],
+    proposals: Mapping[int, list[Proposal]],
+    progress: StageProgress,
+    mapper: Mapper,
+) -> list[Proposal]:
     """Return the proposals that agree with those of the adjacent clicked frames, the best one first."""
-    agreements: dict[int, list[np.ndarray]] = {idx: [] for idx in proposals}
-    for first, last in pairwise(proposals):
+
+    def compare(pair: tuple[int, int]) -> tuple[int, int, np.ndarray]:
+        first, last = pair
         ious = np.zeros((len(proposals[first]), len(proposals[last])))
         for row, proposal in enumerate(proposals[first]):
             carried = carry_mask(frames[first : last + 1], proposal.mask)
             ious[row] = [iou(frames[last], carried, each.mask) for each in proposals[last]]
+        return first, last, ious
+
+    agreements: dict[int, list[np.ndarray]] = {idx: [] for idx in proposals}
+    compared = mapper(compare, pairwise(proposals))
+    for first, last, ious in progress("comparing the proposals", compared, len(proposals) - 1):
         agreements[first].append(ious.max(axis=1, initial=0))
         agreements[last].append(ious.max(axis=0, initial=0))
 

@@ -43,12 +43,15 @@ def propagate_shots(
     partial: bool,
     corrected: Collection[int],
     guessed: Mapping[int, np.ndarray],
+    first_number: int = 0,
+    names_labels: bool = True,
 ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
     """Yield each frame (H, W, 3) with its mask (H, W) of `VideoGraph.propagate`, for `check_masks`'s result.
 
     The masks of the `corrected` frames are complete, even if the others are partial. In some frames,
     `guessed` (H, W) marks the pixels whose labels come from an earlier propagation, and not from the user.
     Raises `InputError` if another mask lacks some visible objects, unless the masks are `partial`.
+    Messages count the frames from `first_number`, and warn of single objects only if it `names_labels`.
     """
     dtype = np.result_type(*{mask.dtype for mask in masks.values()})
     fill = _BACKGROUND if ignore_label is None else int(ignore_label)
@@ -56,14 +59,22 @@ def propagate_shots(
         dtype = np.promote_types(dtype, np.min_scalar_type(fill))
     of_keyframes = {}
     if partial:
-        masks = _drop_blank_masks(masks, ignore_label, corrected)
+        masks = _drop_blank_masks(masks, ignore_label, corrected, first_number)
         needed = enumerate(islice(read_pictures(), max(masks) + 1))
         of_keyframes = {idx: picture for idx, picture in needed if idx in masks}
     pictures = read_pictures()
     for shot in find_shots(frames):
         if own := {idx: masks[idx].astype(dtype, copy=False) for idx in shot if idx in masks}:
             propagation = _Propagation(
-                network, frames, own, ignore_label, corrected, guessed, partial=partial
+                network,
+                frames,
+                own,
+                ignore_label,
+                corrected,
+                guessed,
+                first_number,
+                partial=partial,
+                names_labels=names_labels,
             )
             if partial:
                 propagation.carry_objects(list(own), of_keyframes)
@@ -71,10 +82,10 @@ def propagate_shots(
             yield from propagation.run(shot, pictures)
             continue
         text = (
-            "frames %d to %d form a shot without a mask, so no object is labeled in them; if the video has "
-            "no shot change, use --single_shot, or single_shot=True in Python"
+            "frames %d to %d form a shot without a mask, so the masks are not propagated to them; if the "
+            "video has no shot change, use --single_shot, or single_shot=True in Python"
         )
-        logger.warning(text, shot[0], shot[-1])
+        logger.warning(text, first_number + shot[0], first_number + shot[-1])
         for picture in islice(pictures, len(shot)):
             yield picture.original_rgb, np.full(picture.shape, fill, dtype)
 
@@ -90,9 +101,12 @@ class _Propagation:
         ignore_label: int | None,
         corrected: Collection[int],
         guessed: Mapping[int, np.ndarray],
+        first_number: int,
         *,
         partial: bool,
+        names_labels: bool,
     ) -> None:
+        self._first_number, self._names_labels = first_number, names_labels
         self._frames, self._masks, self._ignore_label = frames, masks, ignore_label
         self._corrected, self._guessed = corrected, guessed
         values = np.unique(np.concatenate([np.unique(mask) for mask in masks.values()]))
@@ -148,9 +162,10 @@ class _Propagation:
         is_small = np.all([fractions.toarray().max(axis=0) <= 1 / 2 for fractions in given.values()], axis=0)
         reasons = {"too small or too thin to be carried": is_small, "lost outside their keyframes": ~is_small}
         for reason, applies in reasons.items():
-            if (lost := self._values[is_lost & is_missed & applies]).size:
+            if self._names_labels and (lost := self._values[is_lost & is_missed & applies]).size:
+                first, last = self._first_number + shot[0], self._first_number + shot[-1]
                 text = "in frames %d to %d, these objects are %s: %s"
-                logger.warning(text, shot[0], shot[-1], reason, _list_numbers("label", lost))
+                logger.warning(text, first, last, reason, _list_numbers("label", lost))
 
     def _estimate_shot(self, shot: range, given: Mapping[int, csr_array]) -> Iterator[list[Estimate]]:
         """Yield the estimates of each frame: two weighted ones between keyframes, and otherwise one."""
@@ -194,20 +209,20 @@ class _Propagation:
             *forward, key = reach(keys[-1], idx)
             keys.append(key)
             forward_sweeps.append(forward)
-            if (erased := self._values[keyframes.erased[source, idx]]).size:
+            if self._names_labels and (erased := self._values[keyframes.erased[source, idx]]).size:
                 self._report_erased(idx, erased)
         return keyframes, keys, forward_sweeps
 
     def _report_erased(self, idx: int, erased: np.ndarray) -> None:
         """Warn of the visible objects that end at a keyframe; raise `InputError` if it may be partial."""
-        labels = _list_numbers("label", erased)
+        labels, number = _list_numbers("label", erased), self._first_number + idx
         shows_objects = np.isin(self._values[self._is_object], self._masks[idx]).any()
         if shows_objects and idx not in self._corrected:
             raise InputError(
-                f"the mask of frame {idx} lacks objects that are still visible: {labels}; if it shows only "
-                "some objects, give `partial_masks`; if they end there, give that mask in `corrections`"
+                f"the mask of frame {number} lacks objects that are still visible: {labels}; if it shows "
+                "only some objects, give `partial_masks`; if they end there, give that mask in `corrections`"
             )
-        logger.warning("these objects end abruptly at frame %d, whose mask lacks them: %s", idx, labels)
+        logger.warning("these objects end abruptly at frame %d, whose mask lacks them: %s", number, labels)
 
     def _find_erased(self, source: Estimate, arrived: Estimate, target: Estimate) -> np.ndarray:
         """Return True for the objects that `arrived` at an adjacent keyframe that lacks them, (C,)."""
@@ -279,7 +294,7 @@ def check_masks(
 
 
 def _drop_blank_masks(
-    masks: dict[int, np.ndarray], ignore_label: int | None, corrected: Collection[int]
+    masks: dict[int, np.ndarray], ignore_label: int | None, corrected: Collection[int], first_number: int
 ) -> dict[int, np.ndarray]:
     """Return the partial masks that show an object, or all of them if none does."""
     shown = {
@@ -289,7 +304,7 @@ def _drop_blank_masks(
     }
     if blank := sorted(masks.keys() - shown.keys()):
         text = "blank partial masks are ignored: %s; only a complete mask can end an object"
-        logger.warning(text, _list_numbers("frame", np.array(blank)))
+        logger.warning(text, _list_numbers("frame", np.add(blank, first_number)))
     return shown or masks
 
 

@@ -72,7 +72,7 @@ def test_a_still_video_gets_empty_masks(caplog):
 
 
 def test_a_model_without_motion_is_rejected_before_the_graph_is_built(monkeypatch):
-    monkeypatch.setattr(mask_files, "LinkedVideo", None)
+    monkeypatch.setattr(mask_files, "VideoAnnotation", None)
     with pytest.raises(InputError, match="channels of motion"):
         run("clip", "--moving_objects", "--weights=fast")
     assert not Path("propagated").exists()

@@ -14,8 +14,7 @@ from lib.checkpoints.weights import read_checkpoint, save_checkpoint
 from lib.files.videos import open_video
 from lib.runtime.defaults import PROPAGATION_WEIGHTS
 from lib.segmenter import Segmenter
-from lib.video.frames import FrameFiles
-from lib.video.linking import LinkedVideo, default_flow
+from lib.video.annotation.source import VideoSource
 from mask_formats import FOLDER, FORMATS as WRITERS
 from scenes import make_clip
 
@@ -132,7 +131,7 @@ def boxes(tmp_path_factory):
     file = tmp_path_factory.mktemp("video1") / "boxes_02.mp4"
     write_video(av, file, frames)
     segmenter = Segmenter.from_checkpoint("fast_flow")
-    return file, LinkedVideo(segmenter, open_video(file), FrameFiles(), default_flow(segmenter)), masks
+    return file, VideoSource(segmenter, open_video(file)), masks
 
 
 @pytest.mark.slow
@@ -140,7 +139,7 @@ def boxes(tmp_path_factory):
 def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_added(name, boxes, monkeypatch):
     video, graph, masks = boxes
     # The graph does not depend on the annotations, so all runs share it.
-    monkeypatch.setattr("lib.video.annotation.mask_files.LinkedVideo", lambda *_, **__: graph)
+    monkeypatch.setattr("lib.video.annotation.mask_files.VideoSource", lambda *_, **__: graph)
 
     def find_labels(*options):
         """Return the value or color at the center of each box, and of the background, in each frame."""
@@ -174,7 +173,7 @@ def test_objects_keep_their_labels_when_a_frame_is_corrected_and_an_object_is_ad
 @pytest.mark.parametrize("kept", [[], [2]])
 def test_an_object_that_a_correction_erases_stays_away(options, kept, boxes, monkeypatch, caplog):
     video, graph, masks = boxes
-    monkeypatch.setattr("lib.video.annotation.mask_files.LinkedVideo", lambda *_, **__: graph)
+    monkeypatch.setattr("lib.video.annotation.mask_files.VideoSource", lambda *_, **__: graph)
     corrected = masks[1] * np.isin(masks[1], kept)
     Path("new").mkdir()
     Image.fromarray(corrected).save("new/00001.png")
@@ -188,7 +187,7 @@ def test_an_object_that_a_correction_erases_stays_away(options, kept, boxes, mon
 
 def test_a_mask_that_lacks_a_visible_object_needs_an_option(boxes, monkeypatch, capsys):
     video, graph, masks = boxes
-    monkeypatch.setattr("lib.video.annotation.mask_files.LinkedVideo", lambda *_, **__: graph)
+    monkeypatch.setattr("lib.video.annotation.mask_files.VideoSource", lambda *_, **__: graph)
     argv = [str(video), "--labels=masks", "--out_dir=out"]
     for idx, label in ((0, 1), (2, 2)):
         Image.fromarray(masks[idx] * (masks[idx] == label)).save(f"masks/{idx:05}.png")
