@@ -33,8 +33,9 @@ _MIN_SPEED, _MAX_SPEED = 0.025, 2.0  # of slow objects, in pixels per frame
 # the noise in a large plain area misleads the fit of the camera motion.
 _WINDOW, _MAX_ERROR, _MARGIN = (13, 13), 0.6, 0.3
 _MIN_MOVING = 0.003  # fraction of the frame
-# The flow has lost an object if a whole block of pixels has this warping error, in levels of any channel.
-_LOST_BLOCK, _LOST_ERROR = (4, 4), 80
+# The flow has missed an object if a whole block of pixels has this warping error, in levels of any channel.
+# Each width of a block maps to the speed that is then assumed. A thin error is the rim of a small object.
+_MISSED_ERROR, _MISSED_SPEEDS = 80, {2: 6.0, 4: math.inf}
 
 # Across the chosen gap, the objects and the camera move by at most this many pixels, or the flow would fail.
 _MAX_DISTANCE, _MAX_GAP = 8, 5
@@ -163,10 +164,15 @@ def _measure_distance(image_rgb: np.ndarray, previous_rgb: np.ndarray) -> float:
     y, x = np.indices(is_moving.shape, np.float32) + np.moveaxis(flow, 2, 0)
     # Pixels that come from outside the frame keep their own colors.
     warped = cv2.remap(previous_rgb, x, y, cv2.INTER_LINEAR, image_rgb.copy(), cv2.BORDER_TRANSPARENT)
-    errors = cv2.erode(np.maximum.reduce(cv2.split(cv2.absdiff(warped, image_rgb))), np.ones(_LOST_BLOCK))
     # Next to an object that the flow follows, the errors are occlusions.
     is_followed = cv2.dilate(is_moving.astype(np.uint8), np.ones(_WINDOW)) > 0
-    return math.inf if np.any((errors > _LOST_ERROR) & ~is_followed) else max(speeds)
+    errors = np.maximum.reduce(cv2.split(cv2.absdiff(warped, image_rgb)))
+    missed = [
+        speed
+        for width, speed in _MISSED_SPEEDS.items()
+        if np.any((cv2.erode(errors, np.ones((width, width))) > _MISSED_ERROR) & ~is_followed)
+    ]
+    return max(*speeds, *missed)
 
 
 def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:

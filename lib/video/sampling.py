@@ -41,6 +41,7 @@ logger = logging.getLogger(__name__)
 _N_PIXELS = 480 * 854  # Larger frames are downsampled to about this size, on which the networks were trained.
 _MAX_DISTANCE = 16  # from node to node, in the pixels of `survey_shots`; chosen on SBI2015 and DAVIS 2016 val
 _PIXEL_BYTES, _REGION_BYTES = 6, 310  # of a stored node
+_MIN_STEPS = 5  # A short shot has a smaller step, because the search compares several nodes.
 
 
 class _Survey(NamedTuple):
@@ -57,7 +58,7 @@ class _Job(NamedTuple):
 
     images: list[RawImage]
     position: int  # of the frame in `images`
-    previous: int | None  # position of the node before it
+    ends: tuple[int, int]  # positions of the nodes before and after it, or its own if it has none
     gap: int
     known: int | None  # key of its regions, if they are stored
 
@@ -174,11 +175,14 @@ class FrameSampler:
             results = map_until_stopped(mapper, self._oversegment, self._list_jobs(chains))
             results = iter(progress(stage, results, sum(map(len, chains))))
             for chain in chains:
-                keys, (previous, _) = [], next(results)
-                for regions, step in islice(results, len(chain) - 1):
-                    linked = regions if step is None else link_frames(previous, regions, step, self._scale)
+                keys, (previous, _, forward) = [], next(results)
+                for regions, backward, onward in islice(results, len(chain) - 1):
+                    if forward is not None and backward is not None:
+                        regions = link_frames(
+                            previous, regions, stack_directions(forward, backward), self._scale
+                        )
                     keys.append(self._store.add(previous))  # The link has set its forward flow.
-                    previous = linked
+                    previous, forward = regions, onward
                 yield dict(zip(chain, [*keys, self._store.add(previous)], strict=True))
             deque(results, maxlen=0)
 
@@ -186,20 +190,19 @@ class FrameSampler:
         assert self._survey is not None
         _, shots, gaps, _ = self._survey
         frames, recent = self._read_distinct(), dict[int, RawImage]()
-        for before, idx in (pair for chain in chains for pair in pairwise([None, *chain])):
-            shot, gap = shots[idx], gaps[idx]
-            previous = before if before in shot else None
-            first = max(shot.start, min(idx - gap, idx if previous is None else previous))
-            needed = range(first, min(shot.stop, idx + gap + 1))
-            while needed[-1] not in recent:
-                number, image = next(frames)
-                recent[number] = image
-                recent.pop(number - 2 * max(gaps) - self._frame_step - 1, None)
-            images, position = (
-                [recent[each] for each in needed],
-                None if previous is None else previous - first,
-            )
-            yield _Job(images, idx - first, position, gap, self._keys.get(idx))
+        n_kept = 2 * max(*gaps, self._frame_step) + 1
+        for chain in chains:
+            for before, idx, after in zip([chain[0], *chain], chain, [*chain[1:], chain[-1]], strict=False):
+                shot, gap = shots[idx], gaps[idx]
+                first = max(shot.start, min(idx - gap, before))
+                last = min(shot[-1], max(idx + gap, after))
+                while last not in recent:
+                    number, image = next(frames)
+                    recent[number] = image
+                    recent.pop(number - n_kept, None)
+                images = [recent[each] for each in range(first, last + 1)]
+                ends = max(before, first) - first, min(after, last) - first
+                yield _Job(images, idx - first, ends, gap, self._keys.get(idx))
 
     def _read_distinct(self) -> Iterator[tuple[int, RawImage]]:
         """Yield the distinct frames with their numbers, and with the contrast of their shot."""
@@ -215,28 +218,24 @@ class FrameSampler:
                 yield number, contrast.update(image)
         raise InputError(f"{self.video.name} has changed since it was opened")
 
-    def _oversegment(self, job: _Job) -> tuple[FrameRegions, np.ndarray | None]:
-        """Return the regions of a node, and the flow from the node before it and back."""
-        images, position, previous, gap, known = job
+    def _oversegment(self, job: _Job) -> tuple[FrameRegions, np.ndarray | None, np.ndarray | None]:
+        """Return the regions of a node, and its flow to the nodes before and after it."""
+        images, position, ends, gap, known = job
         settings = self._flow._replace(frame_gap=gap, single_shot=True)
-        window, step = (
-            FrameWindow(images.__getitem__, len(images), settings, None, self.video.value_range),
-            None,
-        )
-        if previous is not None:
-            step = stack_directions(window.flow(previous, position), window.flow(position, previous))
+        window = FrameWindow(images.__getitem__, len(images), settings, None, self.video.value_range)
+        backward, forward = (None if end == position else window.flow(position, end) for end in ends)
         if known is not None:
             regions = self._store.load(known)
-            return replace(regions, forward=regions.forward.copy()), step
+            return replace(regions, forward=regions.forward.copy()), backward, forward
         flow = window.read(position) if settings.is_model_input else None
         inputs = Inputs(images[position], flow=flow, value_range=self.video.value_range)
         regions = oversegment_frame(self._segmenter, self._propagator, inputs)
-        return replace(regions, factor=round(self._scale * regions.factor)), step
+        return replace(regions, factor=round(self._scale * regions.factor)), backward, forward
 
 
 def choose_nodes(times: Sequence[int], distances: Sequence[float], frame_step: int) -> list[int]:
     """Return the nodes of a shot, given the index of each frame and how far its content has moved."""
-    nodes, distance = [0], 0.0
+    nodes, distance, frame_step = [0], 0.0, min(frame_step, len(times) // _MIN_STEPS)
     for idx in range(1, len(times)):
         distance += distances[idx]
         if idx - 1 > nodes[-1] and (distance > _MAX_DISTANCE or times[idx] - times[nodes[-1]] > frame_step):

@@ -53,7 +53,7 @@ def check_disk(n_bytes: float, task: str, advice: str) -> None:
     """Raise an InputError if a `FrameStore` would not fit into the folder of temporary files."""
     folder = tempfile.gettempdir()
     if n_bytes > max(_MAX_IN_MEMORY, n_free := shutil.disk_usage(folder).free):
-        needed = f"{task} needs at least {n_bytes / 1e9:.1f} GB in {folder}, which has {n_free / 1e9:.1f} GB"
+        needed = f"{task} needs at least {n_bytes / 1e9:.3g} GB in {folder}, which has {n_free / 1e9:.3g} GB"
         raise InputError(f"{needed}; set TMPDIR to a folder on a larger disk, or {advice}")
 
 

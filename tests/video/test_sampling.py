@@ -45,6 +45,11 @@ def enlarge(frames, factor):
     return frames.repeat(factor, axis=1).repeat(factor, axis=2)
 
 
+@pytest.fixture(autouse=True)
+def _sample_short_shots_too(monkeypatch):
+    monkeypatch.setattr("lib.video.sampling._MIN_STEPS", 1)
+
+
 @pytest.fixture(scope="module")
 def source():
     return open_source(FRAMES)
@@ -61,6 +66,17 @@ def test_a_step_of_one_gives_the_masks_of_the_whole_graph():
     source, graph = open_source(FRAMES[:5], frame_step=1), VideoGraph(FAST_FLOW, FRAMES[:5])
     np.testing.assert_array_equal(find(source), graph.moving_objects())
     np.testing.assert_array_equal(propagate(source, {1: TRUTH[1]}), graph.propagate({1: TRUTH[1]}))
+
+
+@pytest.mark.slow
+def test_a_small_object_that_the_flow_misses_is_found():
+    frames, truth = move_disks([[(48, 20 + 3 * t) for t in range(17)]], radius=7)
+    assert lowest_iou(find(open_source(frames)), truth) > 0.7
+
+
+def test_a_short_shot_keeps_every_frame(monkeypatch):
+    monkeypatch.undo()
+    assert list_nodes(open_source(FRAMES[:6], FAST)) == [0, 1, 2, 3, 4, 5]
 
 
 def test_only_the_fast_part_of_a_shot_keeps_every_frame():

@@ -62,8 +62,9 @@ def test_an_unusable_range_is_rejected(options, message, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("objects", ["--labels=masks", "--moving_objects"])
 def test_a_file_that_cannot_fit_is_rejected_before_it_is_decoded(objects, monkeypatch, capsys):
+    write_video(av, Path("clip.mp4"), 4 * list(FRAMES), shape=FRAMES.shape[1:3])
     monkeypatch.setattr("lib.video.storage._MAX_IN_MEMORY", 1)
-    monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=500_000))
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=1_000_000))
     with monkeypatch.context() as patch:
         patch.setattr("lib.video.annotation.mask_files.open_video", None)
         error = fails_with(propagate_masks.main, ["clip.mp4", objects], capsys)
