@@ -34,8 +34,8 @@ _MIN_SPEED, _MAX_SPEED = 0.025, 2.0  # of slow objects, in pixels per frame
 _WINDOW, _MAX_ERROR, _MARGIN = (13, 13), 0.6, 0.3
 _MIN_MOVING = 0.003  # fraction of the frame
 # The flow has missed an object if a whole block of pixels has this warping error, in levels of any channel.
-# Each width of a block maps to the speed that is then assumed. A thin error is the rim of a small object.
-_MISSED_ERROR, _MISSED_SPEEDS = 80, {2: 6.0, 4: math.inf}
+_MISSED_ERROR, _MISSED_WIDTH = 80, 4
+_RIM_WIDTH, _RIM_SPEED = 2, 6.0  # A thinner error is the rim of a small object, which counts as this fast.
 
 # Across the chosen gap, the objects and the camera move by at most this many pixels, or the flow would fail.
 _MAX_DISTANCE, _MAX_GAP = 8, 5
@@ -167,12 +167,13 @@ def _measure_distance(image_rgb: np.ndarray, previous_rgb: np.ndarray) -> float:
     # Next to an object that the flow follows, the errors are occlusions.
     is_followed = cv2.dilate(is_moving.astype(np.uint8), np.ones(_WINDOW)) > 0
     errors = np.maximum.reduce(cv2.split(cv2.absdiff(warped, image_rgb)))
-    missed = [
-        speed
-        for width, speed in _MISSED_SPEEDS.items()
-        if np.any((cv2.erode(errors, np.ones((width, width))) > _MISSED_ERROR) & ~is_followed)
-    ]
-    return max(*speeds, *missed)
+    has_block, has_rim = (
+        np.any((cv2.erode(errors, np.ones((width, width))) > _MISSED_ERROR) & ~is_followed)
+        for width in (_MISSED_WIDTH, _RIM_WIDTH)
+    )
+    if has_block or (has_rim and not speeds.objects):
+        return math.inf
+    return max(*speeds, _RIM_SPEED if has_rim else 0)
 
 
 def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:

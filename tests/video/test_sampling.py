@@ -70,7 +70,7 @@ def test_a_step_of_one_gives_the_masks_of_the_whole_graph():
 
 @pytest.mark.slow
 def test_a_small_object_that_the_flow_misses_is_found():
-    frames, truth = move_disks([[(48, 20 + 3 * t) for t in range(17)]], radius=7)
+    frames, truth = move_disks([[(48, 20 + 2 * t) for t in range(13)]], radius=5)
     assert lowest_iou(find(open_source(frames)), truth) > 0.7
 
 
