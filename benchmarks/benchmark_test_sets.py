@@ -145,7 +145,7 @@ def score_moving_objects(video: Video, graph: VideoGraph) -> Iterator[Score]:
     foregrounds = {
         FLOW_MODEL: labels > 0,
         "first object": labels == 1,
-        "motion threshold": threshold_motion(graph, MOTION_THRESHOLD),
+        "motion threshold": threshold_motion(graph._linked, MOTION_THRESHOLD),
     }
     for name, masks in foregrounds.items():
         for j, f in score_foreground(video, masks).values():

@@ -25,7 +25,7 @@ from lib.video.discovery.objects import search_shot
 from lib.video.discovery.tracks import label_regions
 from lib.video.propagation.masks import measure_labels
 from lib.video.propagation.propagator import load_propagator
-from lib.video.regions import FrameRegions
+from lib.video.regions import FrameRegions, no_progress
 
 N_FRAMES = 30  # of each video
 
@@ -36,7 +36,7 @@ def collect_samples(video: Video, frames: Sequence[FrameRegions]) -> Iterator[np
     colored = [frames[idx] for idx in indices]
     gray = [replace(frame, small_rgb=frame.small_rgb.mean(axis=2, keepdims=True)) for frame in colored]
     motion = measure_motion(colored)
-    objects = search_shot(load_propagator(), colored, motion, lambda stage, items, n_items: items)
+    objects = search_shot(load_propagator(), colored, motion, no_progress, map)
     labels = label_regions(colored, [each.track for each in objects])
     chosen = set(np.linspace(0, len(indices) - 1, N_FRAMES).astype(int))
     for version in (colored, gray):

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import groupby
 
 import numpy as np
 
@@ -29,16 +28,16 @@ def fill_masks(results: Iterable[Masked], frames: Sequence[FrameRegions], mapper
 
 
 def _list_jobs(results: Iterable[Masked], frames: Sequence[FrameRegions]) -> Iterator[_Job]:
-    skipped: list[list[np.ndarray]] = []
-    for lag, group in groupby(zip(results, frames, strict=True), lambda pair: pair[1].lag):
-        if lag:
-            skipped.append([image_rgb for (image_rgb, _), _ in group])
+    before: Masked | None = None
+    skipped: dict[int, list[np.ndarray]] = {}  # the copies of each frame, by their lag
+    for after, frame in zip(results, frames, strict=True):
+        if frame.lag:
+            skipped.setdefault(frame.lag, []).append(after[0])
             continue
-        for after, _ in group:
-            for n_steps, copies in enumerate(skipped, 1):
-                yield copies, before, after, n_steps / (len(skipped) + 1)  # noqa: F821
-            yield [after[0]], after, after, 0
-            before, skipped = after, []  # noqa: F841
+        for lag, copies in skipped.items():
+            yield copies, before or after, after, lag / (len(skipped) + 1)
+        yield [after[0]], after, after, 0
+        before, skipped = after, {}
 
 
 def _fill(scale: float, job: _Job) -> list[Masked]:

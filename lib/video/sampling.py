@@ -6,7 +6,6 @@ the sequence of the graph, any other frame has the regions of the node before it
 
 import logging
 import math
-from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -26,7 +25,7 @@ from lib.pipeline.preprocessing.contrast import VideoContrast
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import to_uint8
-from lib.runtime.errors import InputError, count_text, need, size_text
+from lib.runtime.errors import InputError, need, size_text
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import count_threads, worker_threads
 from lib.segmenter import Segmenter
@@ -66,14 +65,8 @@ class _Job(NamedTuple):
 class FrameSampler:
     """Choose the nodes of a video, and keep their regions in a temporary file.
 
-    See `VideoAnnotation` for `reduce` and `frame_step`. Each result depends only on its arguments.
-
-    Attributes
-    ----------
-    video : Video
-        The frames at their full size, with the values that the networks had.
-    shape : (int, int)
-        Their height and width.
+    See `VideoAnnotation` for `reduce` and `frame_step`. Each result depends only on its arguments. The
+    attribute `video` has the full size `shape` (H, W), and the values that the networks had.
     """
 
     def __init__(
@@ -87,7 +80,8 @@ class FrameSampler:
     ) -> None:
         self._segmenter, self._flow, self._propagator = segmenter, flow, propagator
         self.shape, self._frame_step = next(video.read_raw()).shape, frame_step
-        self._scale, self._n_pixels, _ = _plan_nodes(segmenter, self.shape, reduce)
+        self._scale = reduce or _choose_scale(segmenter, self.shape)
+        self._small_shape = _divide(self.shape, self._scale)
         self._check_disk = partial(check_graph_size, segmenter, self.shape, reduce, len(video))
         self.video = self._small = video
         if self._scale > 1:
@@ -130,10 +124,12 @@ class FrameSampler:
 
     def _load(self, entry: tuple[int, int, int, int, bool]) -> FrameRegions:
         key, forward_key, duration, lag, is_repeat = entry
-        frame = replace(
-            self._store.load(key), forward=self._store.load(forward_key).forward, duration=duration
-        )
+        forward = self._store.load(forward_key).forward
+        frame = replace(self._store.load(key), forward=forward, duration=duration)
         return replace(frame, origins=None, is_repeat=True, lag=lag) if is_repeat else frame
+
+    def _count_threads(self) -> int:
+        return count_threads(self._segmenter.device, math.prod(self._small_shape))
 
     def _measure(self, progress: StageProgress) -> _Survey:
         """Find the repeats, the shots and their gaps, and choose the nodes."""
@@ -149,7 +145,7 @@ class FrameSampler:
                 yield frame
 
         shots, gaps, nodes = list[range](), list[int](), list[int]()
-        with worker_threads(count_threads(self._segmenter.device, self._n_pixels)) as mapper:
+        with worker_threads(self._count_threads()) as mapper:
             options = {"single_shot": self._flow.single_shot, "with_distances": self._frame_step > 1}
             surveyed = list(survey_shots(read_distinct(), len(self.video), mapper, **options))
         copies.append(len(self.video))
@@ -161,8 +157,8 @@ class FrameSampler:
             gaps += len(shot) * [gap if self._flow.chooses_gap else self._flow.frame_gap]
             chosen = choose_nodes(copies[shot.start : shot.stop], distances, self._frame_step)
             nodes += [shot[idx] for idx in chosen]
-        size = size_text(_divide(self.shape, self._scale))
-        logger.info("segmenting %d of %s at %s", len(nodes), count_text(len(self.video), "frame"), size)
+        text = "segmenting %d of %d frames at %s pixels"
+        logger.info(text, len(nodes), len(self.video), size_text(self._small_shape))
         self._survey = _Survey(np.array(copies), shots, gaps, nodes)
         return self._survey
 
@@ -170,26 +166,24 @@ class FrameSampler:
         self, chains: Sequence[Sequence[int]], stage: str, progress: StageProgress
     ) -> Iterator[dict[int, int]]:
         """Oversegment and link ascending chains of nodes, and yield their keys in the store."""
-        n_threads = count_threads(self._segmenter.device, self._n_pixels)
-        with worker_threads(n_threads) as mapper:
+        with worker_threads(self._count_threads()) as mapper:
             results = map_until_stopped(mapper, self._oversegment, self._list_jobs(chains))
             results = iter(progress(stage, results, sum(map(len, chains))))
             for chain in chains:
                 keys, (previous, _, forward) = [], next(results)
                 for regions, backward, onward in islice(results, len(chain) - 1):
                     if forward is not None and backward is not None:
-                        regions = link_frames(
-                            previous, regions, stack_directions(forward, backward), self._scale
-                        )
+                        step = stack_directions(forward, backward)
+                        regions = link_frames(previous, regions, step, self._scale)
                     keys.append(self._store.add(previous))  # The link has set its forward flow.
                     previous, forward = regions, onward
                 yield dict(zip(chain, [*keys, self._store.add(previous)], strict=True))
-            deque(results, maxlen=0)
+            next(results, None)  # This completes the progress bar.
 
     def _list_jobs(self, chains: Iterable[Sequence[int]]) -> Iterator[_Job]:
         assert self._survey is not None
-        _, shots, gaps, _ = self._survey
-        frames, recent = self._read_distinct(), dict[int, RawImage]()
+        copies, shots, gaps, _ = self._survey
+        frames, recent = self._read_distinct(copies, shots), dict[int, RawImage]()
         n_kept = 2 * max(*gaps, self._frame_step) + 1
         for chain in chains:
             for before, idx, after in zip([chain[0], *chain], chain, [*chain[1:], chain[-1]], strict=False):
@@ -204,18 +198,15 @@ class FrameSampler:
                 ends = max(before, first) - first, min(after, last) - first
                 yield _Job(images, idx - first, ends, gap, self._keys.get(idx))
 
-    def _read_distinct(self) -> Iterator[tuple[int, RawImage]]:
+    def _read_distinct(self, copies: np.ndarray, shots: Sequence[range]) -> Iterator[tuple[int, RawImage]]:
         """Yield the distinct frames with their numbers, and with the contrast of their shot."""
-        assert self._survey is not None
-        numbers, contrast = (
-            {idx: n for n, idx in enumerate(self._survey.copies[:-1].tolist())},
-            VideoContrast(),
-        )
+        number, contrast = 0, VideoContrast()
         for idx, image in enumerate(self._small.read_raw()):
             stop_flag.raise_if_set()
-            if (number := numbers.get(idx)) is not None:
-                contrast = VideoContrast() if number == self._survey.shots[number].start else contrast
+            if idx == copies[number]:
+                contrast = VideoContrast() if number == shots[number].start else contrast
                 yield number, contrast.update(image)
+                number += 1
         raise InputError(f"{self.video.name} has changed since it was opened")
 
     def _oversegment(self, job: _Job) -> tuple[FrameRegions, np.ndarray | None, np.ndarray | None]:
@@ -248,23 +239,21 @@ def check_graph_size(
     segmenter: Segmenter, shape: tuple[int, int], reduce: int | None, n_frames: int, mean_step: float
 ) -> None:
     """Raise an InputError if the nodes of a video with frames (H, W) would not fit on the disk."""
-    _, n_pixels, n_regions = _plan_nodes(segmenter, shape, reduce)
+    _, n_pixels, n_regions = plan_frame(segmenter, _divide(shape, reduce or _choose_scale(segmenter, shape)))
     n_bytes = n_frames / mean_step * (_PIXEL_BYTES * n_pixels + _REGION_BYTES * n_regions)
     advice = "select fewer frames with `first` and `last`, or downsample them more with `reduce`"
     check_disk(n_bytes, f"the graph of {n_frames} frames", advice)
 
 
-def _plan_nodes(segmenter: Segmenter, shape: tuple[int, int], reduce: float | None) -> tuple[float, int, int]:
-    """Return by how much frames are downsampled, and about how many pixels and regions a node has."""
-    if reduce is None:  # Times the factor of the model, this is a whole number, by which masks are upsampled.
-        scale = max(1, math.sqrt(math.prod(shape) / _N_PIXELS))
-        factor = plan_frame(segmenter, _divide(shape, scale))[0]
-        reduce = round(scale * factor) / factor
-    return reduce, *plan_frame(segmenter, _divide(shape, reduce))[1:]
+def _choose_scale(segmenter: Segmenter, shape: tuple[int, int]) -> float:
+    """Return by how much frames are downsampled. Times the factor of the model, it is a whole number."""
+    scale = max(1, math.sqrt(math.prod(shape) / _N_PIXELS))
+    factor = plan_frame(segmenter, _divide(shape, scale))[0]
+    return round(scale * factor) / factor
 
 
 def _divide(shape: tuple[int, int], scale: float) -> tuple[int, int]:
-    return math.ceil(shape[0] / scale), math.ceil(shape[1] / scale)
+    return math.ceil(round(shape[0] / scale, 6)), math.ceil(round(shape[1] / scale, 6))
 
 
 def _read_shown(video: Video) -> Iterator[RawImage]:

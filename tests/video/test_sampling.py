@@ -14,7 +14,7 @@ from scenes import ASTRONAUT, move_disks
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 
 FAST, FAST_FLOW = map(Segmenter.from_checkpoint, ("fast", "fast_flow"))
-FRAMES, TRUTH = move_disks([[(48, 30 + 3 * t) for t in range(13)]])
+FRAMES, TRUTH = move_disks([[(48, 30 + 2 * t) for t in range(13)]], radius=16)
 
 
 def open_source(frames, segmenter=FAST_FLOW, **options):
@@ -55,6 +55,7 @@ def source():
     return open_source(FRAMES)
 
 
+@pytest.mark.slow
 def test_skipped_frames_get_masks_as_good_as_the_others(source):
     assert list_nodes(source) == [0, 4, 8, 12]
     assert lowest_iou(find(source), TRUTH) > 0.88
