@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from scipy.ndimage import map_coordinates
 
 from lib.video.annotation.source import VideoSource
 from lib.video.regions import no_progress
@@ -73,6 +74,15 @@ def test_a_step_of_one_gives_the_masks_of_the_whole_graph():
 def test_a_small_object_that_the_flow_misses_is_found():
     frames, truth = move_disks([[(48, 20 + 2 * t) for t in range(13)]], radius=5)
     assert lowest_iou(find(open_source(frames)), truth) > 0.7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("shift", "zoom"), [(0, 1), (1.3, 1), (3.3, 1), (0, 1.005)])
+def test_a_video_without_objects_stays_empty(shift, zoom):
+    offsets, noise = np.indices((96, 128)) - 56.0, np.random.default_rng(0).normal(0, 2, (21, 96, 128, 3))
+    views = [offsets / zoom**t + np.reshape([200, 180 + shift * t], (2, 1, 1)) for t in range(21)]
+    frames = [np.dstack([map_coordinates(each, view, order=1) for each in ASTRONAUT.T]) for view in views]
+    assert not find(open_source(np.uint8((frames + noise).clip(0, 255)))).any()
 
 
 def test_a_short_shot_keeps_every_frame(monkeypatch):
