@@ -62,7 +62,8 @@ def divide(dataset: str, videos: list[Video]) -> Iterator[Part]:
             yield "train", clip, choose_frames(clip, np.linspace(0.05, 0.3, n_masks))
             yield "test", clip, choose_frames(clip, np.linspace(0.65, 0.95, n_masks + 1))
         for clip in clips[:: max(1, len(clips) // _N_VAL_VIDEOS)][:_N_VAL_VIDEOS]:
-            yield "val", clip, choose_frames(clip, np.array([0.45]))
+            # Training would skip a video whose name is in both splits.
+            yield "val", clip._replace(name=f"{clip.name}_val"), choose_frames(clip, np.array([0.45]))
 
 
 def shorten(dataset: str, videos: list[Video]) -> Iterator[Video]:

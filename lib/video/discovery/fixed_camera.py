@@ -77,8 +77,11 @@ def complete_objects(
                 for idx, mask in track.items()
             }
             completed.append(max(members, key=lambda each: each.certainty)._replace(track=track))
-        elif (new := _rate_new_track(track, frames, labels)) and new.quality >= MIN_QUALITY:
-            completed.append(new)
+        elif new := _rate_new_track(track, frames, labels):
+            # The grouping may divide a known track. Its parts have been accepted, and need no new evidence.
+            known = np.mean([frames[idx].average(labels[idx] > 0, mask) for idx, mask in track.items()])
+            if new.quality >= (1 - known) * MIN_QUALITY:
+                completed.append(new)
     return completed
 
 

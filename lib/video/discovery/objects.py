@@ -30,6 +30,8 @@ _CLICK_INTERVAL = 2  # frames; a longer one misses objects that pass quickly
 # A track is followed beyond this many steps in each direction only if it has this quality until then.
 _N_TRIAL_STEPS, _MIN_TRIAL_QUALITY = 50, MIN_QUALITY / 2
 _NEAR_BEST = 0.9  # So is any track with this fraction of the highest certainty in its shot.
+# A large rest of a good track needs only this quality, because the proposals also cover what it has lost.
+_MIN_REST_QUALITY = 2 / 3 * MIN_QUALITY
 _MIN_FREE = 1 / 4  # A track skips a frame if more certain objects leave less than this fraction of its mask.
 
 
@@ -137,11 +139,17 @@ def _select_objects(
             for idx, mask in candidate.track.items()
             if frames[idx].average(is_free[idx], mask) > _MIN_FREE
         }
-        if candidate.key_idx not in track:
+        clicked = [idx for idx in track if idx in proposals]
+        # A more certain track may have spread over the keyframe, although it lacks the object elsewhere.
+        is_large = len(track) > _MIN_FREE * len(candidate.track)
+        if not clicked or not (is_large or candidate.key_idx in track):
             continue
-        rated = _rate_track(candidate.key_idx, track, frames, motion, proposals)
+        key_idx = min(clicked, key=lambda idx: abs(idx - candidate.key_idx))
+        rated = _rate_track(key_idx, track, frames, motion, proposals)
         is_near_best = rated.certainty >= _NEAR_BEST * ranked[0].certainty
-        if is_near_best or (rated.quality >= MIN_QUALITY and not resembles_parallax(track, frames, motion)):
+        was_good = is_large and candidate.quality >= MIN_QUALITY
+        is_good = rated.quality >= (_MIN_REST_QUALITY if was_good else MIN_QUALITY)
+        if is_near_best or (is_good and not resembles_parallax(track, frames, motion)):
             for idx, mask in track.items():
                 is_free[idx] &= ~mask
             yield rated

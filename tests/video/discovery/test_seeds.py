@@ -5,8 +5,9 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from lib.video.discovery import objects, tracks
+from lib.video.discovery import fixed_camera, objects, tracks
 from lib.video.discovery.proposals import Proposal
+from lib.video.discovery.ratings import MovingObject
 from lib.video.propagation.masks import measure_labels
 from scenes import move_disks
 from ssn_superpixels import Segmenter, VideoGraph
@@ -42,3 +43,26 @@ def test_a_sweep_ends_where_it_coincides_with_an_earlier_track(graph, label, n_l
     joined = dict(tracks.join_tracks(sweep, 1, [true_track(graph, label)], graph._linked.frames))
     np.testing.assert_equal(joined, own)
     assert len(list(sweep)) == n_left
+
+
+def test_an_object_is_kept_if_a_better_track_has_spread_over_its_keyframe(graph, monkeypatch):
+    spread = true_track(graph, 1) | {3: true_track(graph, 1, 2)[3]}
+    rate = objects._rate_track
+
+    def prefer_spread(key_idx, *others):
+        rated = rate(key_idx, *others)
+        return rated._replace(certainty=rated.certainty + (key_idx == 1))
+
+    monkeypatch.setattr(objects, "_follow_seeds", lambda *_: [(1, spread), (3, true_track(graph, 2))])
+    monkeypatch.setattr(objects, "_rate_track", prefer_spread)
+    monkeypatch.setattr(objects, "complete_objects", lambda found, *_: found)
+    assert (graph.moving_objects()[TRUTH == 2] > 0).mean() > 0.9
+
+
+def test_a_part_that_the_grouping_splits_off_a_track_needs_no_new_evidence(graph, monkeypatch):
+    jumping = true_track(graph, 1) | {idx: mask for idx, mask in true_track(graph, 2).items() if idx > 0}
+    monkeypatch.setattr(objects, "search_shot", lambda *_: [MovingObject(0, jumping, 0.8, 0.8)])
+    monkeypatch.setattr(
+        fixed_camera, "rate_object", lambda idx, track, *_: MovingObject(idx, track, 0.3, 0.3)
+    )
+    assert (graph.moving_objects()[TRUTH == 2] > 0).mean() > 0.8
