@@ -41,6 +41,9 @@ _RIM_WIDTH, _RIM_SPEED = 2, 6.0  # A thinner error is the rim of a small object,
 _MAX_DISTANCE, _MAX_GAP = 8, 5
 # A gap magnifies parallax, so a camera above this speed, in pixels per frame, allows only a small one.
 _MOVING_CAMERA_SPEED, _MOVING_CAMERA_GAP = 0.5, 2
+# A frame within the gap from either end of its shot lacks a neighbor. Unless the objects are slow, this
+# costs more than the gap gains, so two thirds of the frames must then keep both neighbors.
+_MIN_GAPS_PER_SHOT = 6
 
 
 class Speeds(NamedTuple):
@@ -121,7 +124,7 @@ def survey_shots(
     for frame, starts_shot, distance in mapper(compare, pairs):
         stop_flag.raise_if_set()
         if starts_shot:
-            yield _choose_gap(samples), distances
+            yield _choose_gap(samples, len(distances)), distances
             recent.clear()
             distances, samples = [], []
         recent.append(frame)
@@ -129,7 +132,7 @@ def survey_shots(
             samples.append(Speeds(*np.multiply(_scale_of(frame), measure_speeds(recent))))
         distances.append(distance)
     if distances:
-        yield _choose_gap(samples), distances
+        yield _choose_gap(samples, len(distances)), distances
 
 
 def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
@@ -140,12 +143,14 @@ def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
     return speeds._replace(objects=_compare_frames(frames[-1], frames[0])[0].objects / span)
 
 
-def _choose_gap(samples: Sequence[Speeds]) -> int:
+def _choose_gap(samples: Sequence[Speeds], n_frames: int) -> int:
     moving = [each.objects for each in samples if each.objects > _MIN_SPEED]
     if not moving:
         return 1
     camera = np.median([each.camera for each in samples])
     limit = _MOVING_CAMERA_GAP if camera > _MOVING_CAMERA_SPEED else _MAX_GAP
+    if np.median(moving) >= _MAX_SPEED:
+        limit = min(limit, max(1, n_frames // _MIN_GAPS_PER_SHOT))
     return int(np.clip(_MAX_DISTANCE // max(np.median(moving), camera), 1, limit))
 
 

@@ -243,7 +243,13 @@ def choose_gaps(frames, **settings):
     ],
 )
 def test_the_chosen_gap_follows_the_speed_of_the_objects_and_of_the_camera(motion, gap):
-    assert choose_gaps(film(8, **motion)[0]) == 8 * [gap]
+    frames = film(8, **motion)[0]
+    assert choose_gaps([*frames, *frames[::-1][1:], *frames[1:]]) == 22 * [gap]
+
+
+@pytest.mark.parametrize(("speed", "gap"), [(0.3, 5), (2.3, 1)])
+def test_a_short_shot_gets_a_gap_only_for_slow_objects(speed, gap):
+    assert choose_gaps(film(8, speed)[0]) == 8 * [gap]
 
 
 def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):
