@@ -174,6 +174,19 @@ def test_unnamed_videos_with_equal_frame_names_are_different_videos():
     assert (len(data.train_set), len(data.scored_set), data.is_disjoint) == (4, 4, True)
 
 
+@pytest.mark.parametrize(("later", "n_trained"), [(17_000_001, 4), (17_003_000, 8)], ids=["minutes", "days"])
+def test_videos_of_one_name_differ_if_they_were_recorded_days_apart(later, n_trained):
+    videos = [
+        ("park", "train", "1", 17_000_000),
+        ("hall", "train", "2", 17_000_000),
+        ("yard", "val", "1", later),
+    ]
+    for name, split, folder, start in videos:
+        path = f"data/{split}/{{}}/seq{folder}/{start}0{{{{idx}}}}"
+        write_video(name, 4, path.format("images") + ".jpg", path.format("masks") + ".png")
+    assert len(prepare_splits().train_set) == n_trained
+
+
 def test_the_frames_of_a_single_video_are_divided_but_not_disjoint():
     write_video("car", 12)
     data = prepare()

@@ -36,7 +36,7 @@ _TEXT_BEFORE_TIME = re.compile(
 _PREFIX, _SUFFIX = re.compile(r"^[0-9a-f]{8}-(?=.)"), re.compile(r"_[A-Za-z]+\.rf\.\w+$")
 ADDED_BY_TOOLS = re.compile(f"{_PREFIX.pattern}|{_SUFFIX.pattern}")
 
-_MIN_UNIX_TIME, _MAX_UNIX_TIME = 1e8, 1e11  # seconds; larger values count fractions of a second
+MIN_UNIX_TIME, _MAX_UNIX_TIME = 1e8, 1e11  # seconds; larger values count fractions of a second
 _MIN_TICKS = 10  # Smaller integers are timestamps if frames are at least this far apart, as in 0, 33, 67.
 
 
@@ -137,7 +137,7 @@ def counter_of(files: Sequence[Path], *, with_ticks: bool = False) -> list[int] 
     """
     names = original_names(files)
     times, numbers = read_timestamps(names), frame_numbers(read_numbers(names))
-    are_ticks = times is not None and times[0] < _MIN_UNIX_TIME and times.tolist() == numbers
+    are_ticks = times is not None and times[0] < MIN_UNIX_TIME and times.tolist() == numbers
     return numbers if times is None or (with_ticks and are_ticks) else None
 
 
@@ -184,7 +184,7 @@ def _align_decimals(names: Sequence[str]) -> Sequence[str]:
     fractions = [fraction for _, fraction in found if fraction != "0"]
     if len({len(fraction) for _, fraction in found}) < 2 or not fractions:
         return names
-    width, is_unix_time = max(map(len, fractions)), int(found[0][0]) > _MIN_UNIX_TIME
+    width, is_unix_time = max(map(len, fractions)), int(found[0][0]) > MIN_UNIX_TIME
     # Floats are printed without trailing zeros, so clip1.9 and clip1.10 hold two integers. So do the seconds
     # and nanoseconds of ROS, unless the nanoseconds have leading zeros.
     is_integer = any(fraction.endswith("0") for fraction in fractions) or (is_unix_time and width == 9)
@@ -219,5 +219,5 @@ def _read_ticks(names: Sequence[str]) -> list[float]:
         return []
     interval = frame_interval(ticks)
     is_regular = 2 * (np.abs(np.diff(ticks) - interval) < interval / 4).sum() > len(ticks) - 1
-    is_unix_time = ticks[0] > _MIN_UNIX_TIME
+    is_unix_time = ticks[0] > MIN_UNIX_TIME
     return ticks.tolist() if is_unix_time or (is_regular and interval >= _MIN_TICKS) else []
