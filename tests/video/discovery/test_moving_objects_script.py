@@ -131,4 +131,4 @@ def test_the_gap_is_chosen_by_default(options, is_chosen, caplog):
     Image.fromarray(np.uint8(TRUTH[0])).save("0.png")
     with caplog.at_level(logging.INFO):
         run("clip", *options)
-    assert ("frame gap of 2" in caplog.text) == is_chosen
+    assert ("chose a frame gap" in caplog.text) == is_chosen
