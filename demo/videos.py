@@ -11,7 +11,7 @@ from lib.runtime.errors import InputError, missing_path, size_text
 if TYPE_CHECKING:
     from lib.files.videos import Video
 
-MAX_FRAMES = 3000  # Their masks take about 2 GB of memory, and their graph up to 5 GB of disk space.
+MAX_FRAMES = 3000  # At 720p, they take about 1 GB of memory, and their graph up to 5 GB of disk space.
 MAX_FRAME_MEGAPIXELS = 2.1  # Full HD
 
 _ADVICE = "or use propagate_masks.py"
