@@ -184,7 +184,8 @@ def test_a_flow_model_gets_the_flow_from_the_previous_frame():
     is_object[27:70, 37:85] = True  # only its motion shows it
     flow = np.dstack([3.0 * is_object, 0 * is_object])
     tracker = Tracker(segmenter, 12)
-    first, second = tracker(frame), tracker(frame, flow=(np.roll(flow, -3, axis=1), -flow))
+    previous = np.where(np.roll(is_object, -3, axis=1)[..., None], np.roll(frame, -3, axis=1), frame)
+    first, second = tracker(previous), tracker(frame, flow=(np.roll(flow, -3, axis=1), -flow))
     without, with_flow = (
         ((each.superpixels.mean_of(is_object) > 0.5)[each.superpixels.labels] != is_object).mean()
         for each in (first, second)
