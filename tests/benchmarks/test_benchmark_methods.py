@@ -25,12 +25,12 @@ def read_rows(printed):
 def test_table_has_accuracy_and_time_of_the_installed_methods(bsds_root, capsys, caplog, monkeypatch):
     monkeypatch.setitem(sys.modules, "fast_slic", None)
     options = [f"--bsds_root={bsds_root}", "--nspix=12", "--n_rounds=1"]
-    benchmark_methods.main([*options, "--methods", "fast", "fast-slic", "slic"])
+    benchmark_methods.main([*options, "--methods", "base", "fast-slic", "slic"])
     rows = read_rows(capsys.readouterr().out)
-    assert list(rows) == ["`fast`", "SLIC"]
+    assert list(rows) == ["`base`", "SLIC"]
     assert list(rows["SLIC"]) == ["superpixels", "ASA", "seconds", "time / SLIC"]
-    assert rows["`fast`"]["superpixels"] == "12"
-    assert 0.8 < float(rows["`fast`"]["ASA"]) <= 1
+    assert rows["`base`"]["superpixels"] == "12"
+    assert 0.8 < float(rows["`base`"]["ASA"]) <= 1
     assert rows["SLIC"]["time / SLIC"] == "1.00"
     assert "Skipped fast-slic" in caplog.text
 
