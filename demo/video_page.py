@@ -202,8 +202,7 @@ class VideoPage(Page):
         else:
             text = f"{', '.join(marks.names)}. Press Propagate." if marks.names else "Click an object."
             changes = self._show_message(text, keeps_picture=True)
-        # An object can end abruptly only where the visitor has erased it.
-        warnings = [each for each in result.warnings if "end abruptly" not in each] if result else []
+        warnings = list(result.warnings) if result else []
         changes |= self._show_warnings([video.failure] if video.failure else warnings)
         overlay = result.overlay if result else None
         if overlay != video.played:  # The player would otherwise start again with each click.
