@@ -44,6 +44,7 @@ _MOVING_CAMERA_SPEED, _MOVING_CAMERA_GAP = 0.5, 2
 # A frame within the gap from either end of its shot lacks a neighbor. Unless the objects are slow, this
 # costs more than the gap gains, so two thirds of the frames must then keep both neighbors.
 _MIN_GAPS_PER_SHOT = 6
+_MAX_MISSED = 2 / 3  # If the flow misses an object in more of the samples, the measured speeds are too low.
 
 
 class Speeds(NamedTuple):
@@ -51,6 +52,7 @@ class Speeds(NamedTuple):
 
     objects: float  # relative to the camera
     camera: float
+    misses_object: bool = False  # True if an object is too fast for the flow
 
 
 class SpeedSurvey:
@@ -129,7 +131,7 @@ def survey_shots(
             distances, samples = [], []
         recent.append(frame)
         if distances and (len(distances) - 1) % step == 0:
-            samples.append(Speeds(*np.multiply(_scale_of(frame), measure_speeds(recent))))
+            samples.append(_sample_speeds(recent))
         distances.append(distance)
     if distances:
         yield _choose_gap(samples, len(distances)), distances
@@ -143,9 +145,16 @@ def measure_speeds(frames: Sequence[np.ndarray]) -> Speeds:
     return speeds._replace(objects=_compare_frames(frames[-1], frames[0])[0].objects / span)
 
 
+def _sample_speeds(frames: Sequence[np.ndarray]) -> Speeds:
+    """Return the result of `measure_speeds` in the pixels of a thumbnail."""
+    speeds, scale = measure_speeds(frames), _scale_of(frames[-1])
+    distance = _measure_distance(_make_thumbnail(frames[-1]), _make_thumbnail(frames[-2]))
+    return Speeds(scale * speeds.objects, scale * speeds.camera, misses_object=math.isinf(distance))
+
+
 def _choose_gap(samples: Sequence[Speeds], n_frames: int) -> int:
     moving = [each.objects for each in samples if each.objects > _MIN_SPEED]
-    if not moving:
+    if not moving or np.mean([each.misses_object for each in samples]) > _MAX_MISSED:
         return 1
     camera = np.median([each.camera for each in samples])
     limit = _MOVING_CAMERA_GAP if camera > _MOVING_CAMERA_SPEED else _MAX_GAP
@@ -178,7 +187,7 @@ def _measure_distance(image_rgb: np.ndarray, previous_rgb: np.ndarray) -> float:
     )
     if has_block or (has_rim and not speeds.objects):
         return math.inf
-    return max(*speeds, _RIM_SPEED if has_rim else 0)
+    return max(speeds.objects, speeds.camera, _RIM_SPEED if has_rim else 0)
 
 
 def _starts_shot(previous: np.ndarray, frame: np.ndarray) -> bool:

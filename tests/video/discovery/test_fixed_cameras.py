@@ -94,7 +94,7 @@ def test_a_waving_tree_is_not_an_object():
     for frame, gust in zip(frames, 1.5 * gusts / gusts.std(), strict=True):
         leaves = map_coordinates(GRAVEL, np.indices((40, 60)) + gust + 100, order=1)
         frame[:40, :60] = leaves[..., None] * (0.3, 0.8, 0.2)
-    found = VideoGraph(SEGMENTER, add_noise(frames), frame_gap=1).moving_objects()
+    found = VideoGraph(SEGMENTER, add_noise(frames)).moving_objects()
     assert found.max() == count_found(found, truth) == 1
 
 
@@ -152,7 +152,7 @@ def film_animals(floor, n_rows, n_cols, n_frames):
 )
 def test_all_animals_are_found(floor, grid):
     frames, truth = film_animals(floor, *grid, n_frames=10)
-    found = VideoGraph(SEGMENTER, frames, frame_gap=1).moving_objects()
+    found = VideoGraph(SEGMENTER, frames).moving_objects()
     assert found.max() == count_found(found, truth) == truth.max()
 
 
