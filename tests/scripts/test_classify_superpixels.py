@@ -509,6 +509,18 @@ def test_a_cancelled_run_leaves_the_earlier_results_whole(monkeypatch):
     assert {file: file.read_bytes() for file in Path("classes").rglob("*.*")} == before
 
 
+def test_a_failed_image_leaves_the_earlier_results_whole():
+    annotate(0)
+    for seed, name in enumerate("ab", start=1):
+        Image.fromarray(draw_cells(seed)[0]).save(f"others/{name}.png")
+    classify()
+    before = {file: file.read_bytes() for file in Path("classes").rglob("*.*")}
+    Path("others/b.png").write_text("damaged")
+    with pytest.raises(RunError, match="1 of the images failed, so the earlier results in classes are kept"):
+        classify("--spixel_size=20")
+    assert {file: file.read_bytes() for file in Path("classes").rglob("*.*")} == before
+
+
 def test_extra_channels_of_another_bit_depth_are_on_the_same_scale():
     Path("heat").mkdir()
     for seed, (path, factor) in enumerate({"annotated/a": np.uint16(257), "others/b": np.uint8(1)}.items()):

@@ -73,7 +73,11 @@ def classify_images(
     out_dir: Path,
     model_name: str,
 ) -> None:
-    """Write the files of each image, and both tables, all at the end. An unreadable image is skipped."""
+    """Write the files of each image, and both tables, all at the end.
+
+    If an image fails, a `RunError` ends the run. The other images are then written only if they replace no
+    earlier run, because its tables would lose the rows of the failed image.
+    """
     root = os.path.commonpath([job.image.absolute().parent for job in jobs])
     of_classes, of_objects, n_specks = {}, {}, np.zeros(len(classes.names), int)
     with replace_together(list_outputs(jobs, out_dir)) as stage:
@@ -89,6 +93,9 @@ def classify_images(
                 del image, prediction  # The next image needs their memory.
             except InputError as error:
                 logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+        n_failed = len(jobs) - len(of_classes)
+        if n_failed and (out_dir / "classes.csv").exists():
+            raise RunError(f"{n_failed} of the images failed, so the earlier results in {out_dir} are kept")
         if of_classes:
             with stage(out_dir / "classes.csv") as to:
                 write_table(of_classes, to)
@@ -103,8 +110,8 @@ def classify_images(
         logger.info("%d objects are listed in %s", n_objects, out_dir / "objects.csv")
         text = "%d images classified; masks, overlays and classes.csv are in %s"
         logger.log(RESULT, text, len(of_classes), out_dir)
-    if len(of_classes) < len(jobs):
-        raise RunError(f"{len(jobs) - len(of_classes)} of the images failed")
+    if n_failed:
+        raise RunError(f"{n_failed} of the images failed")
 
 
 def _predict(classifier: Classifier, classes: Classes, image: DescribedImage) -> Prediction:
