@@ -211,8 +211,14 @@ def test_tensors_have_their_channels_first(device):
     np.testing.assert_array_equal(superpixels(image[1:2], 12), superpixels(GREY, 12, channel_axis=None))
     batch = superpixels(torch.stack([image, image]), 12, start_label=0, mask=torch.stack([~mask, mask]))
     np.testing.assert_array_equal(batch[1], superpixels(IMAGE, 12, start_label=0, mask=MASK))
-    with pytest.warns(UserWarning, match="set channel_axis=0"):
-        superpixels(np.moveaxis(IMAGE, -1, 0), 12)
+
+
+def test_an_array_that_looks_channels_first_needs_its_axis():
+    planes = np.moveaxis(IMAGE, -1, 0)
+    with pytest.raises(InputError, match="set channel_axis=0"):
+        superpixels(planes, 12)
+    np.testing.assert_array_equal(superpixels(planes, 12, channel_axis=0), superpixels(IMAGE, 12))
+    assert superpixels(planes, 12, channel_axis=-1).shape == planes.shape[:2]
 
 
 def test_sigma_smooths():
