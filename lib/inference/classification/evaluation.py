@@ -2,7 +2,8 @@
 
 import logging
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +18,7 @@ from lib.inference.classification.features import FeatureReader
 from lib.inference.classification.fitting import (
     ClassExample,
     Classifier,
-    Fitter,
+    fit_classifier,
     read_examples,
     report_classes,
 )
@@ -58,20 +59,20 @@ def fit_and_evaluate(
     fitted = list(compress(examples, is_fitted))
     report_classes(classes, fitted)
     is_sparse = has_unlabeled or 2 * sum(each.is_sparse for each in fitted) >= len(fitted)
-    fit = Fitter(classes, is_sparse, min_object_area)
+    fit = partial(fit_classifier, classes=classes, is_sparse=is_sparse, min_object_area=min_object_area)
     classifier = fit(fitted)
     logger.info("fitted on %d images, with the classes %s", len(fitted), ", ".join(classes.names))
 
-    scenes = find_scenes(dataset)
+    scenes, counted = find_scenes(dataset), [] if is_sparse else classes.foreground
     is_unseen = ~np.isin(scenes, scenes[find_trained_images(checkpoint, dataset)])
     is_scored = is_unseen & ~np.isin(scenes, scenes[is_fitted])
     if is_scored.any():
         pairs = [(classifier, each) for each in compress(examples, is_scored)]
-        scores, subject = _score(fit, pairs), f"{is_scored.sum()} test images"
+        scores, subject = _score(pairs, classes.names, counted), f"{is_scored.sum()} test images"
     elif is_unseen.any() and len(set(scenes[is_fitted])) > 1:
         is_scored = is_unseen & is_fitted
         folds = _fit_folds(fit, fitted, scenes[is_fitted], np.unique(scenes[is_scored]))
-        scores, subject = _score(fit, folds), f"{is_scored.sum()} cross-validated images"
+        scores, subject = _score(folds, classes.names, counted), f"{is_scored.sum()} cross-validated images"
     elif is_unseen.any() and len(fitted) == 1 and min(map(len, fitted[0].areas)) > 1:
         is_scored, n_regions = is_fitted, sum(map(len, fitted[0].areas))
         scores, subject = _score_regions(fitted[0], classes), f"{n_regions} held-out polygons or strokes"
@@ -89,7 +90,7 @@ def fit_and_evaluate(
 
 
 def _fit_folds(
-    fit: Fitter, examples: Sequence[ClassExample], scenes: np.ndarray, held_out: np.ndarray
+    fit: Callable[..., Classifier], examples: Sequence[ClassExample], scenes: np.ndarray, held_out: np.ndarray
 ) -> Iterator[tuple[Classifier, ClassExample]]:
     """Yield each image of the `held_out` scenes with a classifier that has not seen its scene."""
     for first in range(min(_N_FOLDS, len(held_out))):
@@ -100,9 +101,8 @@ def _fit_folds(
             yield from ((classifier, each) for each in compress(examples, is_tested))
 
 
-def _score(fit: Fitter, pairs: Iterable[tuple[Classifier, ClassExample]]) -> Scores:
-    """Return the scores over all pixels and objects of some images."""
-    names, counted = fit.classes.names, [] if fit.is_sparse else fit.classes.foreground
+def _score(pairs: Iterable[tuple[Classifier, ClassExample]], names: list[str], counted: list[int]) -> Scores:
+    """Return the scores over all pixels of some images, and over the objects of the `counted` classes."""
     confusions, matches = np.zeros((len(names), len(names))), np.zeros((len(names), 3), np.int64)
     for classifier, example in pairs:
         predicted = classifier.forest.predict(example.features)

@@ -62,33 +62,27 @@ class Classifier(NamedTuple):
     rules: dict[int, CountingRule]  # by the index of each class but the background
 
 
-@dataclass(frozen=True)
-class Fitter:
-    """The settings with which all folds fit their `Classifier`."""
+def fit_classifier(
+    examples: Sequence[ClassExample], classes: Classes, *, is_sparse: bool, min_object_area: float | None
+) -> Classifier:
+    """Fit the forest, and choose the counting rules on its out-of-bag predictions.
 
-    classes: Classes
-    is_sparse: bool  # Strokes and sample polygons tell nothing about objects.
-    min_object_area: float | None = None
-
-    def __call__(self, examples: Sequence[ClassExample]) -> Classifier:
-        """Fit the forest, and choose the counting rules on its out-of-bag predictions."""
-        features = np.concatenate([each.features for each in examples])
-        counts = np.concatenate([each.counts for each in examples])
-        separated = [] if self.is_sparse else self.classes.with_instances
-        forest = fit_forest(features, counts, out_of_bag=bool(separated))
-        rules = {idx: CountingRule(min_area=self._min_area(examples, idx)) for idx in self.classes.foreground}
-        if separated:
-            ends = np.cumsum([len(each.counts) for each in examples])
-            predictions = np.split(predict_out_of_bag(forest, features, counts), ends)
-            for idx in separated:
-                rules[idx] = _tune_splitting(examples, predictions, idx, rules[idx])
-        return Classifier(forest, rules)
-
-    def _min_area(self, examples: Sequence[ClassExample], class_idx: int) -> float:
-        if self.min_object_area is not None:
-            return self.min_object_area
-        areas = np.concatenate([each.areas[class_idx] for each in examples])
-        return 0 if self.is_sparse or not areas.size else SPECK_FRACTION * float(np.median(areas))
+    If the ground truth `is_sparse`, as strokes and sample polygons are, it tells nothing about objects.
+    """
+    features = np.concatenate([each.features for each in examples])
+    counts = np.concatenate([each.counts for each in examples])
+    separated = [] if is_sparse else classes.with_instances
+    forest, rules = fit_forest(features, counts, out_of_bag=bool(separated)), {}
+    for idx in classes.foreground:
+        areas = np.concatenate([each.areas[idx] for each in examples])
+        speck_area = 0 if is_sparse or not areas.size else SPECK_FRACTION * float(np.median(areas))
+        rules[idx] = CountingRule(min_area=speck_area if min_object_area is None else min_object_area)
+    if separated:
+        ends = np.cumsum([len(each.counts) for each in examples])
+        predictions = np.split(predict_out_of_bag(forest, features, counts), ends)
+        for idx in separated:
+            rules[idx] = _tune_splitting(examples, predictions, idx, rules[idx])
+    return Classifier(forest, rules)
 
 
 def read_examples(reader: FeatureReader, classes: Classes) -> list[ClassExample]:
