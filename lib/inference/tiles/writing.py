@@ -3,7 +3,7 @@
 import io
 import math
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -170,10 +170,9 @@ def _write_tiff(
     to: Path, strips: Iterable[list[bytes]], shape: tuple[int, ...], dtype: np.dtype, **tags: Any
 ) -> None:
     """Write compressed tiles with tifffile, which reports a full disk as an error, unlike GDAL."""
-    blocks: Iterator[bytes] = chain.from_iterable(strips)
     tifffile.imwrite(
         to,
-        blocks,
+        chain.from_iterable(strips),
         shape=shape,
         dtype=dtype,
         tile=(_BLOCK, _BLOCK),
