@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from lib.networks.detector import ContourNetwork
-from lib.networks.layers import ConvBlock, upsample_cropped
+from lib.networks.layers import ConvBlock, append_features, upsample_cropped
 from lib.networks.registry import register_architecture
 
 N_FLOW_DESCRIPTORS = 6  # the forward and the backward vector, and their lengths
@@ -90,9 +90,7 @@ class FusionNetwork(nn.Module):
         means = F.avg_pool2d(details, self.DETAIL_SIZE, ceil_mode=True, count_include_pad=False)
         details = details - upsample_cropped(means, details, self.DETAIL_SIZE)
         colors = features[:, -3:] / self.FEATURE_SCALE
-        # Along the last axis, the concatenation keeps the channels-last memory format.
-        parts = [each.movedim(1, -1) for each in (descriptors, details, colors, 3 * contours)]
-        pixels = torch.cat(parts, dim=-1).movedim(-1, 1)
+        pixels = append_features(descriptors, details, colors, 3 * contours)
 
         x = self.first(F.avg_pool2d(pixels, 2, ceil_mode=True, count_include_pad=False))
         skips = []

@@ -8,6 +8,7 @@ from lib.networks.inputs import Window
 from lib.networks.layers import (
     VECTOR_LENGTH,
     ConvBlock,
+    append_features,
     apply_shortcut,
     initial_shortcut,
     is_plain_convolution,
@@ -74,9 +75,7 @@ class UNetExtractor(nn.Module):
             learned = F.pad(self.GAIN * self.output_conv(fine), (0, 0, 0, 0, 0, n_zeros))
         shortcut = self.shortcut if self.sees_position else without_position(self.shortcut)
         learned = apply_shortcut(x, pad(shortcut)).add_(learned)
-        # Along the last axis, the concatenation keeps the channels-last memory format.
-        parts = [learned[:, :n_features].movedim(1, -1), x.movedim(1, -1)]
-        return torch.cat(parts, dim=-1).movedim(-1, 1)
+        return append_features(learned[:, :n_features], x)
 
 
 ARCHITECTURES["unet"] = lambda model: UNetExtractor(

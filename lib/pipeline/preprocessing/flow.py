@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Array, Neighbors, as_array
+from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Array, Neighbors, as_array, drop_leading_axes
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.resampling import channels_last, fit_flow
 from lib.runtime.defaults import N_FLOW_CHANNELS
@@ -78,9 +78,8 @@ def mark_unknown(flow: np.ndarray) -> np.ndarray:
 
 def _check_direction(flow: Array, shape: tuple[int, int]) -> np.ndarray:
     """Convert (dx, dy) of shape (h, w, 2) or (2, h, w), maybe with leading axes of length 1, to (dy, dx)."""
-    flow = given = as_array(flow)
-    while flow.ndim > 3 and len(flow) == 1:
-        flow = flow[0]
+    given = as_array(flow)
+    flow = drop_leading_axes(given, 3)
     if flow.ndim == 3 and len(flow) == 2 and not (flow.shape[2] == 2 and flow.shape[:2] == shape):
         flow = np.moveaxis(flow, 0, -1)
     if flow.ndim != 3 or flow.shape[2] != 2 or flow.dtype.kind not in "if":
@@ -91,8 +90,7 @@ def _check_direction(flow: Array, shape: tuple[int, int]) -> np.ndarray:
 
 def check_flow_channels(extra: np.ndarray | None, shape: tuple[int, int]) -> np.ndarray:
     """Return the four channels that a flow model takes as `extra`, (H, W, 4) float32."""
-    while extra is not None and extra.ndim > 3 and len(extra) == 1:
-        extra = extra[0]
+    extra = None if extra is None else drop_leading_axes(extra, 3)
     if extra is not None and extra.ndim == 3 and extra.size and extra.shape[2] != N_FLOW_CHANNELS:
         extra = channels_last(extra, shape)
     if extra is None or extra.shape[2:] != (N_FLOW_CHANNELS,):
