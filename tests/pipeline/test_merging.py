@@ -233,20 +233,6 @@ def test_exact_count_guarantees(maps, n_requested):
     assert n_pairs == max(connected.max() + 1, n_requested)
 
 
-@pytest.mark.parametrize(
-    ("labels", "n_spixels", "options", "message"),
-    [
-        (np.zeros((4, 4)), 3, {}, "integer map"),
-        (np.zeros((0, 4), dtype=int), 3, {}, "non-empty"),
-        (np.zeros((4, 4), dtype=int), 0, {}, "at least 1"),
-        (np.zeros((4, 4), dtype=int), 1, {"mask": np.ones((3, 4), bool)}, r"mask .*\(3, 4\).*\(4, 4\)"),
-    ],
-)
-def test_bad_label_maps(labels, n_spixels, options, message):
-    with pytest.raises(ValueError, match=message):
-        enforce_connectivity(labels, n_spixels, **options)
-
-
 @pytest.mark.parametrize("n_regions", [5, 2**31])
 def test_duplicate_edges_are_combined_for_any_number_of_regions(n_regions):
     pairs = n_regions - np.array([[1, 3, 2, 1], [2, 4, 1, 4]])

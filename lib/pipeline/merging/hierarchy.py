@@ -80,10 +80,7 @@ class Hierarchy:
             )
         if n_spixels <= tree.n_leaves:
             return tree.cut(n_spixels)
-        try:  # possible if cells have few pixels each
-            return enforce_count(tree.leaves, n_spixels)
-        except ValueError as error:
-            raise InputError(str(error)) from error
+        return enforce_count(tree.leaves, n_spixels)  # possible if cells have few pixels each
 
 
 def build_hierarchies(

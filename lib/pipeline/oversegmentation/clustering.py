@@ -68,13 +68,10 @@ class Clustering:
         labels, plan = self._find_labels([maps])[0], self.plan
         _check_features(*map(float, maps.features.aminmax()))
         with self.stopwatch.stage("merging"):
-            try:
-                if plan.request.connected:
-                    labels = enforce_connectivity(labels, plan.n_cells, mask=labels != OUTSIDE)
-                if plan.request.exact:
-                    labels = enforce_count(labels, plan.n_spixels)
-            except ValueError as error:
-                raise InputError(str(error)) from error
+            if plan.request.connected:
+                labels = enforce_connectivity(labels, plan.n_cells, mask=labels != OUTSIDE)
+            if plan.request.exact:
+                labels = enforce_count(labels, plan.n_spixels)
         return labels
 
     @network_inference()

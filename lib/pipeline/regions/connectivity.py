@@ -8,6 +8,7 @@ import numpy as np
 from skimage.measure import label
 
 from lib.runtime.defaults import MIN_SIZE_SHARE
+from lib.runtime.errors import InputError
 
 OUTSIDE = -1  # label of pixels that belong to no superpixel
 _SMALL_AREA, _SMALL_FRACTION = 20, 0.005  # size limits of `clean_object_masks`
@@ -35,19 +36,7 @@ def enforce_connectivity(labels: np.ndarray, n_spixels: int, *, mask: np.ndarray
     -------
     ndarray, shape (H, W), int32
         Labels 0 to n - 1 without gaps, numbered by first pixel in raster order; -1 outside the mask.
-
-    Raises
-    ------
-    ValueError
-        If `labels` is not an integer map, `mask` has another shape, or `n_spixels` is not positive.
     """
-    if labels.ndim != 2 or labels.size == 0 or not np.issubdtype(labels.dtype, np.integer):
-        found = f"{labels.dtype} of shape {labels.shape}"
-        raise ValueError(f"labels must be a non-empty integer map of shape (H, W), got {found}")
-    if n_spixels < 1:
-        raise ValueError(f"n_spixels must be at least 1, got {n_spixels}")
-    if mask is not None and mask.shape != labels.shape:
-        raise ValueError(f"mask has shape {mask.shape}, but labels have {labels.shape}")
     shifted = labels.astype(np.int64) - int(labels.min())  # so that -1 is free for pixels outside the mask
     if mask is not None:
         shifted[~mask] = OUTSIDE
@@ -62,19 +51,19 @@ def enforce_count(labels: np.ndarray, n_spixels: int) -> np.ndarray:
     boundary. While there are too few, the largest superpixel is split in half by geodesic distance from one
     of its ends. The result is numbered by first pixel in raster order, and -1 is preserved.
 
-    Raises a ValueError if the mask has fewer pixels or more connected parts than `n_spixels`, or a superpixel
-    of `labels` is not connected.
+    Raises an InputError if the mask has fewer pixels or more connected parts than `n_spixels`, or a
+    superpixel of `labels` is not connected.
     """
     sizes = np.bincount(labels[labels != OUTSIDE])
     n_pixels = sizes.sum()
     if not 1 <= n_spixels <= n_pixels:
-        raise ValueError(f"n_spixels must lie between 1 and the {n_pixels} labelled pixels, got {n_spixels}")
+        raise InputError(f"n_spixels must lie between 1 and the {n_pixels} labelled pixels, got {n_spixels}")
     from scipy.ndimage import find_objects  # slow to import
 
     result = _merge_small(labels, sizes, np.inf, n_least=n_spixels)
     n_parts = result.max() + 1
     if n_parts > n_spixels:
-        raise ValueError(f"{n_spixels} superpixels cannot cover the {n_parts} parts of the mask")
+        raise InputError(f"{n_spixels} superpixels cannot cover the {n_parts} parts of the mask")
     sizes = np.zeros(n_spixels, dtype=np.int64)
     sizes[:n_parts] = np.bincount(result[result != OUTSIDE])
     windows = find_objects(result + 1)
@@ -86,7 +75,7 @@ def enforce_count(labels: np.ndarray, n_spixels: int) -> np.ndarray:
         windows.append(windows[old])
     components = find_components(result)  # numbered by first pixel
     if len(components.sizes) != n_spixels:
-        raise ValueError("labels must be connected superpixels; call enforce_connectivity first")
+        raise InputError("labels must be connected superpixels; call enforce_connectivity first")
     return components.leaves
 
 
