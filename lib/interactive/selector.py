@@ -141,7 +141,10 @@ class ObjectSelector:
         if len(points) != 1:
             raise InputError(f"must be one pair (row, column), got {len(points)} points", parameter="point")
         click = Click(points[0], bool(is_positive))
-        mask = self._answer(click)
+        image, clicks, mask, initial = self._image, [*self._clicks, click], self.mask, self._unpack_mask(0)
+        if mask[click.point] != click.is_positive:  # Otherwise, the click only informs the later ones.
+            logits, regions = image.score_regions(clicks, mask, initial, self._network), image.regions
+            mask = apply_click(regions, image.image_rgb, mask, regions.coverage(initial), clicks, logits)
         self._clicks.append(click)
         self._packed_masks.append(np.packbits(mask))
         return mask
@@ -151,14 +154,6 @@ class ObjectSelector:
         if self.clicks:
             del self._clicks[-1], self._packed_masks[-1]
         return self.mask
-
-    def _answer(self, click: Click) -> np.ndarray:
-        """Return the mask after a further click."""
-        image, clicks, before, initial = self._image, [*self._clicks, click], self.mask, self._unpack_mask(0)
-        if before[click.point] == click.is_positive:  # The click only informs the later ones.
-            return before
-        logits, regions = image.score_regions(clicks, before, initial, self._network), image.regions
-        return apply_click(regions, image.image_rgb, before, regions.coverage(initial), clicks, logits)
 
     def _unpack_mask(self, idx: int) -> np.ndarray:
         leaves = self._image.graph.leaves

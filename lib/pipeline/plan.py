@@ -14,7 +14,6 @@ from lib.pipeline.merging.merge_cost import choose_thin_width
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.masks import Quotas, WindowIndex, find_quotas, find_window
 from lib.pipeline.preprocessing.resampling import downsample_mask
-from lib.runtime.defaults import DEFAULT_N_ITER
 from lib.runtime.pipeline_settings import PipelineSettings
 from lib.runtime.scalars import to_builtin
 from lib.runtime.settings import check_settings
@@ -72,12 +71,12 @@ class MergeSettings(NamedTuple):
 class Options(NamedTuple):
     """The parameters of a `Segmenter` that a `Plan` depends on."""
 
-    merging: MergeSettings = MergeSettings()
-    n_iter: int = DEFAULT_N_ITER
-    pos_scale_dist: float = 1.0
-    fine_factor: float | None = None
-    merge_pos_scale: float | None = None
-    reduce: int | None = None
+    merging: MergeSettings
+    n_iter: int
+    pos_scale_dist: float
+    fine_factor: float | None
+    merge_pos_scale: float | None
+    reduce: int | None
 
     def is_merged(self, n_spixels: int) -> bool:
         """Return True unless the `fine_factor` for a number of superpixels disables region merging."""

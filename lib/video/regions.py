@@ -145,7 +145,7 @@ class FrameRegions:
             return labels[graph.leaves]
         pieces = label_of_regions(graph.leaves, find_components(labels[graph.leaves]).leaves)
         graph = graph._replace(features=graph.means.take(graph.leaves, axis=0))
-        return labels[settle_borders(graph, pieces, graph.columns.position)]
+        return labels[settle_borders(graph, pieces)]
 
     def upsample(self, labels: np.ndarray, picture: Picture) -> np.ndarray:
         """Upsample a label map (h, w) along the edges of the full-size frame. No label vanishes."""

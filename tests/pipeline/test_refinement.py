@@ -14,10 +14,11 @@ from lib.pipeline.merging.merge_tree import merge_graph
 from lib.pipeline.merging.refinement import settle_borders
 from lib.pipeline.plan import choose_factor
 from lib.pipeline.regions.connectivity import find_components
-from lib.pipeline.regions.region_graph import build_region_graph
+from lib.pipeline.regions.region_graph import Columns, build_region_graph
 from lib.video.tracking import Tracker
 from ssn_superpixels import Segmenter, shipped_weights
 
+COLUMNS = Columns(position=slice(1, 3))
 PHOTO = np.asarray(Image.fromarray(astronaut()).resize((240, 180)))
 ROW, COL = np.indices(PHOTO.shape[:2])
 DISC = np.hypot(ROW - 60, COL - 110) < 45
@@ -42,7 +43,7 @@ def settle_two_halves(contours, features=None):
     leaves = (np.arange(40) >= 18 + 4 * (np.arange(32)[:, None] // 4 % 2)).astype(np.int32)
     features = torch.zeros(3, 32, 40) if features is None else features
     graph = build_region_graph(leaves, features, contours)
-    return leaves, settle_borders(graph, np.arange(2, dtype=np.int32), slice(1, 3))
+    return leaves, settle_borders(graph._replace(columns=COLUMNS), np.arange(2, dtype=np.int32))
 
 
 def test_a_border_becomes_straight_unless_something_holds_it():
@@ -63,7 +64,7 @@ def test_regions_stay_in_one_piece(seed):
     leaves = find_components(rng.integers(0, 4, (40, 50))).leaves
     graph = build_region_graph(leaves, torch.zeros(3, 40, 50), rng.random(leaves.shape, np.float32) / 5)
     regions = merge_graph(graph).region_of_leaf(12)
-    settled = regions[settle_borders(graph, regions, slice(1, 3))]
+    settled = regions[settle_borders(graph._replace(columns=COLUMNS), regions)]
     assert (settled != regions[leaves]).mean() > 0.02
     assert is_in_whole_pieces(settled, 12)
 

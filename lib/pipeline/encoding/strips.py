@@ -36,11 +36,6 @@ class Strip(NamedTuple):
     with_context: slice  # of the input
     image_height: int
 
-    def crop(self, maps: Tensor) -> Tensor:
-        """Remove the context from the output (B, C, h, W) of a network."""
-        top = self.with_context.start
-        return maps[:, :, self.rows.start - top : self.rows.stop - top]
-
     def write(self, part: Tensor, maps: Tensor | None, folder: Path | None = None) -> Tensor:
         """Write the output of a network into the `maps` (B, C, H, W) of the whole images, and return them.
 
@@ -51,7 +46,8 @@ class Strip(NamedTuple):
         if maps is None:
             size = len(part), self.image_height, part.shape[3], part.shape[1]
             maps = allocate(size, part.device, folder=folder).movedim(-1, 1)
-        maps[:, :, self.rows] = self.crop(part)
+        top = self.with_context.start
+        maps[:, :, self.rows] = part[:, :, self.rows.start - top : self.rows.stop - top]
         return maps
 
 

@@ -93,11 +93,9 @@ def build_hierarchies(
     """
     plan, regions, leaves = batch[0].plan, None, None
     if graph.contours is not None or (plan.factor == 1 and plan.quotas is None):
-        regions = _merge_regions(
-            graph, n_spixels, plan.quotas and plan.quotas.downsample(plan.factor), merge_cost
-        )
+        regions = _merge_regions(graph, n_spixels, plan.quotas, merge_cost, plan.factor)
         if graph.contours is not None:
-            leaves = settle_borders(graph, regions, graph.columns.position, stack.period)
+            leaves = settle_borders(graph, regions, stack.period)
     for idx, (indices, own_graph) in enumerate(stack.split(graph)):
         own_regions = own_leaves = None
         if regions is not None and np.ptp(regions[indices]) < n_spixels < len(own_graph.sizes):
@@ -149,13 +147,13 @@ def _upsample(
 
 
 def _merge_regions(
-    graph: RegionGraph, n_spixels: int, quotas: Quotas | None, merge_cost: MergeCost | None
+    graph: RegionGraph, n_spixels: int, quotas: Quotas | None, merge_cost: MergeCost | None, factor: int
 ) -> np.ndarray:
     """Return the superpixel of each region. Parts of a mask that downsampling joins add up their quotas."""
     counts: int | np.ndarray = n_spixels
     if quotas is not None and len(quotas.counts) > 1:
         parts = find_components(np.minimum(graph.leaves, 0)).leaves
-        counts = np.bincount(parts[tuple(quotas.pixels)], quotas.counts)
+        counts = np.bincount(parts[tuple(quotas.pixels // factor)], quotas.counts)
         graph = graph._replace(parts=label_of_regions(graph.leaves, parts))
     tree = merge_graph(graph, counts, cost_function=merge_cost)
     return tree.region_of_leaf(tree.n_pieces)
@@ -168,7 +166,7 @@ def _cut_at_full_size(
     if quotas is None or len(quotas.counts) == 1:
         return hierarchy.cut(n_spixels), hierarchy
     graph, merge_cost = hierarchy.graph, hierarchy._merge_cost
-    regions = _merge_regions(graph, n_spixels, quotas, merge_cost)
+    regions = _merge_regions(graph, n_spixels, quotas, merge_cost, factor=1)
     hierarchy = Hierarchy(hierarchy.image_rgb, graph._replace(settled=regions), _merge_cost=merge_cost)
     return np.append(regions, np.int32(OUTSIDE))[graph.leaves], hierarchy
 

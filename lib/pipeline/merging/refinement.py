@@ -22,9 +22,7 @@ _MIN_GAIN = 1e-4  # smaller gains may be rounding errors, which would make pixel
 _IS_REMOVABLE = IS_SIMPLE & (N_BITS <= 4)  # Only the corners of a region move.
 
 
-def settle_borders(
-    graph: RegionGraph, regions: np.ndarray, position: slice, period: int | None = None
-) -> np.ndarray:
+def settle_borders(graph: RegionGraph, regions: np.ndarray, period: int | None = None) -> np.ndarray:
     """Smooth the boundaries between regions by moving pixels, while keeping every region connected.
 
     Parameters
@@ -33,8 +31,6 @@ def settle_borders(
         Graph with the features of the pixels and the boundary map.
     regions : ndarray, shape (n_leaves,), int32
         Region of each leaf of the graph, from 0 without gaps.
-    position : slice
-        Channels of the features that hold the position.
     period : int, optional
         Rows from one image of a batch to the next. Each image counts its own rows, so that it rounds alike.
 
@@ -57,7 +53,7 @@ def settle_borders(
     priority_at = np.full(len(region), 4, np.uint8)  # 0 to 3 for pixels that are about to move
     sums = _region_moments(region, stride, period, n_regions)
     features = _mean_features(graph, regions, n_channels)
-    features[:, position] = 0
+    features[:, graph.columns.position] = 0
     pixel_features = graph.features.reshape(-1, n_channels)
 
     for _ in range(graph.settings.n_refinement_rounds):

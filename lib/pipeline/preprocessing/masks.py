@@ -21,10 +21,6 @@ class Quotas(NamedTuple):
     counts: np.ndarray  # (n_parts,)
     pixels: np.ndarray  # (2, n_parts): row and column of one pixel of each part
 
-    def downsample(self, factor: int) -> "Quotas":
-        """Return the quotas for the downsampled mask."""
-        return self._replace(pixels=self.pixels // factor)
-
 
 def find_quotas(mask: np.ndarray, spixel_size: float) -> Quotas:
     """Give each 4-connected part of a mask (H, W) superpixels for its own area, but at least one."""
