@@ -5,6 +5,7 @@ from collections import Counter
 from typing import NamedTuple
 
 import numpy as np
+from scipy.ndimage import binary_opening, find_objects
 from skimage.measure import label
 
 from lib.runtime.defaults import MIN_SIZE_SHARE
@@ -58,8 +59,6 @@ def enforce_count(labels: np.ndarray, n_spixels: int) -> np.ndarray:
     n_pixels = sizes.sum()
     if not 1 <= n_spixels <= n_pixels:
         raise InputError(f"n_spixels must lie between 1 and the {n_pixels} labelled pixels, got {n_spixels}")
-    from scipy.ndimage import find_objects  # slow to import
-
     result = _merge_small(labels, sizes, np.inf, n_least=n_spixels)
     n_parts = result.max() + 1
     if n_parts > n_spixels:
@@ -86,8 +85,6 @@ def clean_object_masks(objects: np.ndarray, n_spixels: int, mask: np.ndarray | N
     and less than 6 % of the mean area of `n_spixels` superpixels. It is also small if it has less than 0.5 %
     of that area and its object has a larger component. A gap is background (0) up to two pixels wide.
     """
-    from scipy.ndimage import binary_opening  # slow to import
-
     numbers = objects.astype(np.int64) - int(objects.min())  # so that -1 is free for pixels outside the mask
     if mask is not None:
         numbers[~mask] = OUTSIDE
