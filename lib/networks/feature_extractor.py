@@ -9,7 +9,6 @@ from lib.networks.layers import (
     N_BASE_CHANNELS,
     VECTOR_LENGTH,
     ConvBlock,
-    convolve,
     initial_shortcut,
     is_plain,
     is_plain_convolution,
@@ -110,12 +109,12 @@ class FeatureExtractor(nn.Module):
             [part.shape[1] for part in (x, *scales)], dim=1
         )
         with without_autocast(x.device):
-            learned = convolve(x, input_weight, F.pad(conv.bias, (0, n_zeros)), conv.padding_mode)
+            learned = conv._conv_forward(x, input_weight, F.pad(conv.bias, (0, n_zeros)))
         if self.resizes_last:
             learned += self._convolve_scales(scales, scale_weights, window)
         else:
             for scale, weight in zip(scales, scale_weights, strict=True):
-                learned += convolve(resize_like(scale, x, window), weight, None, conv.padding_mode)
+                learned += conv._conv_forward(resize_like(scale, x, window), weight, None)
         return learned[:, :n_filters]
 
     def _convolve_scales(self, scales: list[Tensor], weights: list[Tensor], window: Window | None) -> Tensor:
@@ -131,7 +130,7 @@ class FeatureExtractor(nn.Module):
             fractions = torch.tensor([[near, 0, 0], [far, 1, far], [0, 0, near]], device="cpu")
             fractions = to_device(fractions.to(weights[level].dtype), weights[level].device)
             weight = torch.einsum("ya,xb,ocab->ocyx", fractions, fractions, weights[level])
-            output = convolve(scales[level], weight, None, self.output_conv[0].padding_mode)
+            output = self.output_conv[0]._conv_forward(scales[level], weight, None)
             if total is not None:
                 output += resize_like(total, output, window and window.reduced(factor))
             total = output

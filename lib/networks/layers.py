@@ -102,14 +102,6 @@ def per_channel(values: Sequence[float], like: Tensor) -> Tensor:
     return to_device(torch.tensor(values, dtype=like.dtype, device="cpu")[:, None, None], like.device)
 
 
-def convolve(x: Tensor, weight: Tensor, bias: Tensor | None, padding_mode: str) -> Tensor:
-    """Apply a convolution that keeps the size."""
-    margin = weight.shape[2] // 2
-    if padding_mode == "zeros":
-        return F.conv2d(x, weight, bias, padding=margin)
-    return F.conv2d(F.pad(x, 4 * [margin], mode=padding_mode), weight, bias)
-
-
 def resize_like(scale: Tensor, x: Tensor, window: Window | None) -> Tensor:
     """Resize a coarser scale bilinearly to the size of `x`; in a window, as the whole image would be."""
     n_rows, n_scale_rows = x.shape[2], scale.shape[2]
