@@ -1,7 +1,6 @@
 """Select the classes that run the stages of the pipeline for a model."""
 
 from functools import singledispatch
-from typing import NamedTuple
 
 from lib.pipeline.encoding.encoder import Encoder
 from lib.pipeline.full_resolution import FragmentClustering, FullResolutionPlanner
@@ -9,18 +8,12 @@ from lib.pipeline.oversegmentation.clustering import Clustering
 from lib.pipeline.plan import Planner
 from model import SuperpixelModel
 
-
-class StageClasses(NamedTuple):
-    """The classes of the stages that differ between models. The defaults are those of `fast`."""
-
-    planner: type[Planner] = Planner
-    encoder: type[Encoder] = Encoder
-    clustering: type[Clustering] = Clustering
+StageClasses = tuple[type[Planner], type[Encoder], type[Clustering]]
 
 
 @singledispatch
 def select_stages(model: SuperpixelModel) -> StageClasses:
     """Return the stages for the resolution of a model. A model class may register other ones."""
     if model.pipeline.variant == "full_resolution":
-        return StageClasses(planner=FullResolutionPlanner, clustering=FragmentClustering)
-    return StageClasses()
+        return FullResolutionPlanner, Encoder, FragmentClustering
+    return Planner, Encoder, Clustering

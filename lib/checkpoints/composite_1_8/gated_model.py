@@ -74,5 +74,5 @@ class GatedCompositeModel(CompositeSSNModel):
 
 @select_stages.register
 def _select_gated_stages(model: GatedCompositeModel) -> StageClasses:
-    stages = select_stages.dispatch(CompositeSSNModel)(model)
-    return stages._replace(encoder=GatedEncoder, clustering=FragmentClustering)
+    planner, _, _ = select_stages.dispatch(CompositeSSNModel)(model)
+    return planner, GatedEncoder, FragmentClustering
