@@ -1,7 +1,6 @@
 """DAVIS 2017 at 480p, frames of videos with one mask each: Pont-Tuset et al., arXiv 1704.00675."""
 
 import logging
-from functools import partial
 from pathlib import Path, PureWindowsPath
 
 import numpy as np
@@ -13,7 +12,7 @@ from lib.files.images import read_image, read_image_shape, resize_image
 from lib.files.pairing.listing import list_folders, list_visible
 from lib.files.pairing.sequences import list_in_order
 from lib.files.text import read_lines
-from lib.files.videos import read_frame, video_of_images
+from lib.files.videos import video_of_images
 from lib.optflow.archive import FlowArchive, archive_name, find_archives
 from lib.optflow.mistakes import reject_wrong_flow
 from lib.optflow.settings import FlowSettings
@@ -186,7 +185,7 @@ def read_split(split: str, *, parameter: str = "davis_split", root: Path | None 
     file = SPLIT_LIST_DIR / f"{split}.txt" if split in SPLITS else Path(split)
     try:
         videos = list(dict.fromkeys(map(_video_in_line, read_lines(file))))
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         text = f"{split} is neither {', '.join(SPLITS)} nor a readable text file"
         raise InputError(text, parameter=parameter) from error
     if not videos:
@@ -231,11 +230,11 @@ def _flows_of_video(
     archive = archive.for_video(video.name, len(frames), frames)
     original = None if archive.frame_shape == shape else read_image_shape(frames[0])
     settings = FlowSettings(preset="")  # Stored flow is not estimated.
-    window = FrameWindow(partial(read_frame, frames), len(frames), settings, archive, cache=cache)
+    window = FrameWindow(video.read_frame, len(frames), settings, archive, cache=cache)
     flows = [FlowOfFrame(window, idx, frames, original) for idx in range(len(frames))]
     if original is not None:
         flows[0].read(shape)  # Flow that does not fit is reported now, not in the middle of a run.
-    reject_wrong_flow(archive, video, partial(read_frame, frames, frame_shape=original or shape))
+    reject_wrong_flow(archive, video_of_images(video.name, frames, frame_shape=original or shape))
     return flows
 
 

@@ -6,15 +6,9 @@ from lib.datasets.base import FileDataset
 from lib.datasets.folder import FolderDataset
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import flows_of_images
-from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
-
-_ADD_NEIGHBORS = (
-    "keep the frames before and after each annotated frame in the folder of its video, or give flow files "
-    "after `flow`"
-)
 
 
 def add_flow(dataset: FileDataset, settings: FlowSettings) -> None:
@@ -23,17 +17,9 @@ def add_flow(dataset: FileDataset, settings: FlowSettings) -> None:
     The flow is read or estimated whenever an image is read, and only the latest stays in memory. Raises
     `InputError` if flow files are missing, or if the frames have no neighbors to estimate the flow from.
     """
-    if isinstance(dataset, FolderDataset) and not settings.paths:
-        _check_neighbors(dataset)
     dataset.extras = flows_of_images(dataset.image_files, settings, dataset.reader)
-
-
-def _check_neighbors(dataset: FolderDataset) -> None:
-    """Reject a video of a single frame, and warn if the order of the frames is a guess."""
-    for video in dict.fromkeys(dataset.sequence_keys):
-        if len(video.frames) == 1:
-            text = f"{video.frames[0]} is the only frame named {video.pattern} in its folder"
-            raise InputError(f"{text}, so its optical flow cannot be estimated; {_ADD_NEIGHBORS}")
-        if not video.is_numbered:
-            text = "the frames in %s have no numbers, so they are taken in alphabetical order"
-            log_once(logger, "no numbers", text, video.folder)
+    if isinstance(dataset, FolderDataset) and not settings.paths:
+        for video in dataset.sequence_keys:
+            if not video.is_numbered:
+                text = "the frames in %s have no numbers, so they are taken in alphabetical order"
+                log_once(logger, "no numbers", text, video.folder)

@@ -87,11 +87,11 @@ def invert_flow(forward: np.ndarray) -> np.ndarray:
     usually occlude the background. Pixels that no vector reaches take the value of the nearest pixel.
     """
     height, width = forward.shape[:2]
-    y, x = np.rint(np.indices((height, width)) + np.moveaxis(forward, 2, 0)).astype(int)
-    is_inside = (y >= 0) & (y < height) & (x >= 0) & (x < width)
+    targets = find_targets(forward)
+    is_inside = targets != NO_PIXEL
     if not is_inside.any():
         return -forward
-    targets, vectors = (y * width + x)[is_inside], forward[is_inside]
+    targets, vectors = targets[is_inside], forward[is_inside]
     priority = np.abs(vectors - np.median(forward[::_STEP, ::_STEP], axis=(0, 1))).sum(axis=1)
     highest = np.full(height * width, -1, priority.dtype)
     np.maximum.at(highest, targets, priority)

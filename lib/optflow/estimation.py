@@ -15,7 +15,7 @@ from lib.optflow.repeats import is_repeat
 from lib.pipeline.preprocessing.contrast import join_contrasts, measure_contrast
 from lib.pipeline.preprocessing.image import Array
 from lib.pipeline.preprocessing.raw_image import RawImage
-from lib.pipeline.preprocessing.scaling import ValueRange, show_image
+from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.runtime.errors import InputError, need, size_text
 from lib.runtime.pipeline_settings import PipelineSettings
 
@@ -145,9 +145,7 @@ def _create_dis(preset: str, shape: tuple[int, ...]) -> Any:
 def _to_gray(image_rgb: np.ndarray) -> np.ndarray:
     """Convert an image (H, W, 3), uint8 or float in [0, 1], to the uint8 grayscale that DIS takes."""
     cv2 = need("cv2", NEEDS_OPENCV)
-    if image_rgb.dtype != np.uint8:
-        image_rgb = np.rint(255 * image_rgb).astype(np.uint8)
-    return cv2.cvtColor(image_rgb, cv2.COLOR_RGB2GRAY)
+    return cv2.cvtColor(to_uint8(image_rgb), cv2.COLOR_RGB2GRAY)
 
 
 def _check_size(name: str, shape: tuple[int, ...], expected: tuple[int, ...]) -> None:

@@ -3,7 +3,7 @@
 Flow is (H, W, 2) float32, (dy, dx) in pixels, and frames are (H, W) gray values from 0 to 255.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 
 import numpy as np
@@ -13,7 +13,6 @@ from lib.files.videos import Video, show_frame
 from lib.optflow.archive import FlowArchive
 from lib.optflow.files import FlowFiles
 from lib.pipeline.preprocessing.contrast import VideoContrast
-from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.resampling import fit_flow
 from lib.runtime.errors import InputError
 
@@ -37,22 +36,20 @@ _MISTAKES = (
     f"when it is reversed and its channels are swapped; {_LAYOUTS}",
 )
 
-ReadImage = Callable[[int], RawImage]  # by the index of a frame
 
-
-def reject_wrong_flow(stored: FlowArchive | FlowFiles, video: Video, read_image: ReadImage | None) -> None:
+def reject_wrong_flow(stored: FlowArchive | FlowFiles, video: Video) -> None:
     """Raise `InputError` if the flow of a video is late or reversed, or has swapped channels.
 
-    Only a few frames are compared. Without `read_image`, the whole video is read to reach them.
+    Only a few frames are compared. A video file is decoded completely to reach them.
     """
     mistake = None
     with suppress(InputError):  # An unusable file is reported when its frame is segmented.
-        mistake = _find_mistake(stored, video, read_image)
+        mistake = _find_mistake(stored, video)
     if mistake:
         raise InputError(f"{stored.path} does not match the motion in {video.name}: {mistake}")
 
 
-def _find_mistake(stored: FlowArchive | FlowFiles, video: Video, read_image: ReadImage | None) -> str | None:
+def _find_mistake(stored: FlowArchive | FlowFiles, video: Video) -> str | None:
     """Describe the mistake in the forward or the backward flow; None if there is none."""
     with_flow = [
         idx for idx in range(len(video)) if isinstance(stored, FlowArchive) or any(stored.own_files(idx))
@@ -60,7 +57,7 @@ def _find_mistake(stored: FlowArchive | FlowFiles, video: Video, read_image: Rea
     positions = np.linspace(0, len(with_flow) - 1, min(len(with_flow), _N_CHECKED_FRAMES))
     checked, start = {with_flow[round(each)] for each in positions}, _count_leading_zeros(stored)
     needed = {idx + step for idx in (*checked, start) for step in (-1, 0, 1)}
-    frames = _read_frames(video, needed.intersection(range(len(video))), read_image)
+    frames = _read_frames(video, needed.intersection(range(len(video))))
     flows = {
         idx: fit_flow(stored.read_frame(idx), frames[idx].shape, name=f"the flow in {stored.path}")
         for idx in {*checked, start}
@@ -91,12 +88,10 @@ def _count_leading_zeros(stored: FlowArchive | FlowFiles) -> int:
     return 0
 
 
-def _read_frames(
-    video: Video, indices: Collection[int], read_image: ReadImage | None
-) -> dict[int, np.ndarray]:
+def _read_frames(video: Video, indices: Collection[int]) -> dict[int, np.ndarray]:
     """Return some frames of a video by their indices."""
     streamed = (image for idx, image in enumerate(video.read_raw()) if idx in indices)
-    images, contrast = map(read_image, sorted(indices)) if read_image else streamed, VideoContrast()
+    images, contrast = map(video.read_frame, sorted(indices)) if video.files else streamed, VideoContrast()
     frames = (show_frame(image, contrast, video.value_range) for image in images)
     grays = (np.ma.getdata(frame) @ np.full(3, 1 / 3, np.float32) for frame in frames)
     return dict(zip(sorted(indices), grays, strict=False))

@@ -14,7 +14,7 @@ from PIL import Image
 
 import segment
 from helpers import fails_with, write_frames
-from lib.files.videos import open_video, read_frame
+from lib.files.videos import _read_image_file, open_video
 from lib.optflow import window
 from lib.optflow.estimation import estimate_direction
 from lib.optflow.settings import FlowSettings
@@ -114,7 +114,7 @@ def test_each_pair_is_estimated_once_per_direction(gap, n_pairs, n_threads, tmp_
 @pytest.mark.parametrize("idx", [0, 10, 50, 99])
 def test_the_search_in_a_still_scene_is_bounded(idx, tmp_path, monkeypatch):
     files = write_frames(tmp_path / "clip", 100 * [ASTRONAUT[:32, :48]])
-    monkeypatch.setattr("lib.optflow.sources.read_frame", read := Mock(wraps=read_frame))
+    monkeypatch.setattr("lib.files.videos._read_image_file", read := Mock(wraps=_read_image_file))
     (source,) = flows_of_images([files[idx]], SETTINGS)
     assert not source.read((32, 48)).channels.any()
     assert read.call_count <= window.MAX_COPIES + 2

@@ -15,7 +15,7 @@ from lib.segmenter import Segmenter
 def test_sample_videos_are_those_of_the_generator():
     pytest.importorskip("av")
     video = open_video(make_clip.DEMO_DIR / "horse.mp4")
-    assert video.n_frames / video.frame_rate == pytest.approx(2)
+    assert len(video) / video.frame_rate == pytest.approx(2)
     clip = [read_image(file) for file in sorted(make_clip.DEMO_DIR.glob("clip/*.jpg"))]
     for stored, drawn in ((video.read(), make_clip.draw_video()), (clip, make_clip.draw_clip())):
         for frame, (expected, horse) in zip(stored, drawn, strict=True):
