@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 from PIL import ExifTags, Image
 from PIL.PngImagePlugin import PngInfo
+from tifffile import TiffFile
 
 SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
 _MARK = re.compile(rf"{SOFTWARE}( [0-9a-f]{{8}})?".encode())
@@ -56,8 +57,6 @@ def read_mark(file: Path) -> str:
         content += opened.read(_REACH)
     found = _MARK.search(content)
     if found is None and content[:2] in (b"II", b"MM"):  # GDAL first writes where each strip of pixels is
-        from tifffile import TiffFile  # takes time to load
-
         with suppress(Exception), TiffFile(file) as tiff:  # which raises many kinds
             text = str(tiff.pages.first.tags.valueof(ExifTags.Base.Software))
             found = _MARK.match(text.encode())

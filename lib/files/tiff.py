@@ -6,9 +6,9 @@ from contextlib import suppress
 from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
+from tifffile import PHOTOMETRIC, TiffFile, TiffPage, TiffPageSeries
 
 from lib.files import pillow
 from lib.files.gdal import (
@@ -34,9 +34,6 @@ from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 
-if TYPE_CHECKING:
-    from tifffile import TiffFile, TiffPage, TiffPageSeries
-
 logger = logging.getLogger(__name__)
 
 # A program that reads files of strangers sets it, beside Pillow's own limit for other formats.
@@ -54,8 +51,6 @@ def read(
     nodata or a mask, and Pillow those that it turns into colours, such as palettes. If the file
     `has_windows`, `window` selects rows and columns.
     """
-    from tifffile import PHOTOMETRIC, TiffFile  # takes time to load
-
     with TiffFile(path) as tiff:
         page, series = tiff.pages.first, tiff.series[0]
         nodata = page.tags.valueof(NODATA_TAG)
@@ -110,8 +105,6 @@ def read(
 
 def is_time_series(path: Path) -> bool:
     """Return True for a TIFF file with a time axis, or with an unnamed axis of more pages than colors."""
-    from tifffile import TiffFile  # takes time to load
-
     if path.suffix.lower() in (".tif", ".tiff"):
         with suppress(Exception), TiffFile(path) as tiff:  # Damage is reported when the file is read.
             series = tiff.series[0]
@@ -120,10 +113,8 @@ def is_time_series(path: Path) -> bool:
     return False
 
 
-def describe_pixels(page: "TiffPage", pixels: np.ndarray) -> StoredImage:
+def describe_pixels(page: TiffPage, pixels: np.ndarray) -> StoredImage:
     """Return all bands (H, W, C) with what the tags of their page say about them."""
-    from tifffile import PHOTOMETRIC
-
     return StoredImage(
         pixels,
         _white_of(page),
@@ -133,7 +124,7 @@ def describe_pixels(page: "TiffPage", pixels: np.ndarray) -> StoredImage:
     )
 
 
-def choose_default_bands(page: "TiffPage", stored: StoredImage) -> StoredImage:
+def choose_default_bands(page: TiffPage, stored: StoredImage) -> StoredImage:
     """Choose gray or the colors of a page, followed by its alpha channel if there is one."""
     stored = stored.with_default_bands()
     if 1 in page.extrasamples:  # The colors are premultiplied.
@@ -150,8 +141,6 @@ def check_size(shape: tuple[int, int]) -> None:
 
 def has_windows(path: Path) -> bool:
     """Return True if parts of a file can be read on their own, which needs an upright TIFF and rasterio."""
-    from tifffile import PHOTOMETRIC, TiffFile  # takes time to load
-
     if not is_tiff(path) or find_spec("rasterio") is None:
         return False
     with named_errors(path, "image"), TiffFile(path) as tiff:
@@ -169,8 +158,6 @@ def has_windows(path: Path) -> bool:
 
 def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
     """Read the height and width in pixels of a TIFF file as it is stored, and how `read` turns it."""
-    from tifffile import TiffFile  # takes time to load
-
     with TiffFile(path) as tiff:
         orientation = tiff.pages.first.tags.valueof(ORIENTATION_TAG)
         if orientation not in (None, 1) and read_georeference(path).has_place:
@@ -178,32 +165,29 @@ def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
         return _shape_of(tiff), orientation
 
 
-def _shape_of(tiff: "TiffFile") -> tuple[int, int]:
+def _shape_of(tiff: TiffFile) -> tuple[int, int]:
     """Return the height and width of the picture."""
     if _has_rows_as_pages(tiff.series[0]):
         return tiff.series[0].shape[-3], tiff.series[0].shape[-2]
     return tiff.pages.first.imagelength, tiff.pages.first.imagewidth
 
 
-def _has_rows_as_pages(series: "TiffPageSeries") -> bool:
+def _has_rows_as_pages(series: TiffPageSeries) -> bool:
     """Return True for an array (H, W, bands) with a page (W, bands) for each row, as tifffile saves it."""
     *further, height, width, n_bands = (1, 1, *series.shape)
     is_unnamed = series.axes.endswith(("QYX", "IYX"))
     return is_unnamed and math.prod(further) == 1 and 2 * n_bands < min(height, width)
 
 
-def _is_plain(page: "TiffPage") -> bool:
+def _is_plain(page: TiffPage) -> bool:
     """Return False for what must be converted to colors: palettes, CMYK, YCbCr, and single bits."""
-    from tifffile import PHOTOMETRIC
-
     has_values = page.photometric in (PHOTOMETRIC.RGB, PHOTOMETRIC.MINISBLACK, PHOTOMETRIC.MINISWHITE)
     has_layout = page.dtype is not None and page.bitspersample > 1 and page.axes in ("YX", "YXS", "SYX")
     return has_layout and (has_values or has_lookup_table(page))
 
 
-def has_lookup_table(page: "TiffPage") -> bool:
+def has_lookup_table(page: TiffPage) -> bool:
     """Return True if a page has intensities, and a palette that is only for display."""
-    from tifffile import PHOTOMETRIC
 
     def read_indices() -> np.ndarray | None:
         with suppress(ValueError):  # The codec may be missing.
@@ -217,7 +201,7 @@ def has_lookup_table(page: "TiffPage") -> bool:
 
 
 def _read_window(
-    path: Path, first: "TiffPage", stack: "list[TiffPageSeries]", bands: Bands | None, window: Region
+    path: Path, first: TiffPage, stack: list[TiffPageSeries], bands: Bands | None, window: Region
 ) -> tuple[np.ndarray, Bands | None]:
     """Read a window of the first page, or of the needed pages of a stack; also return `bands` among these."""
     pages = [page for series in stack for page in series if page is not None] or [first]
@@ -229,7 +213,7 @@ def _read_window(
     return np.concatenate([_decode_window(page.aspage(), window) for page in pages], axis=2), bands
 
 
-def _decode_window(page: "TiffPage", window: Region) -> np.ndarray:
+def _decode_window(page: TiffPage, window: Region) -> np.ndarray:
     """Decode the tiles or strips of a page that overlap a window with tifffile; return (h, w, C)."""
     n_planes, _, height, width, n_samples = page.shaped
     sides = np.array((page.tilelength, page.tilewidth) if page.is_tiled else (page.rowsperstrip, width))
@@ -248,7 +232,7 @@ def _decode_window(page: "TiffPage", window: Region) -> np.ndarray:
     return pixels[rows, cols].reshape(*stop - start, -1)
 
 
-def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None) -> StoredImage:
+def _read_by_pillow(path: Path, page: TiffPage, bands: Bands | None) -> StoredImage:
     try:
         stored = pillow.read(path, bands)
     except OSError:
@@ -259,13 +243,11 @@ def _read_by_pillow(path: Path, page: "TiffPage", bands: Bands | None) -> Stored
     return stored
 
 
-def _read_bands(page: "TiffPage", series: "list[TiffPageSeries]", *, is_stack: bool) -> np.ndarray | None:
+def _read_bands(page: TiffPage, series: list[TiffPageSeries], *, is_stack: bool) -> np.ndarray | None:
     """Read all bands, (H, W, C), of the first page, or of all pages of `series`, with tifffile.
 
     Returns None for what Pillow converts.
     """
-    from tifffile import PHOTOMETRIC
-
     is_rgb = page.photometric == PHOTOMETRIC.RGB
     if not _is_plain(page):
         return None
@@ -284,19 +266,19 @@ def _read_bands(page: "TiffPage", series: "list[TiffPageSeries]", *, is_stack: b
         raise
 
 
-def _is_inverted(page: "TiffPage") -> bool:
+def _is_inverted(page: TiffPage) -> bool:
     """Return True if 0 is white. ImageJ stores an inverting lookup table so, which is only for display."""
     is_for_display = (page.parent.is_imagej or page.parent.is_ome) and page.bitspersample > 1
     return page.photometric == 0 and not is_for_display
 
 
-def _white_of(page: "TiffPage") -> int | None:
+def _white_of(page: TiffPage) -> int | None:
     """Return the largest value that fits the bits of a page, or None if they fill whole bytes."""
     n_bits, dtype = page.bitspersample, page.dtype
     return None if dtype is None or dtype.kind == "f" or n_bits == 8 * dtype.itemsize else 2**n_bits - 1
 
 
-def _find_alpha_band(page: "TiffPage") -> int | None:
+def _find_alpha_band(page: TiffPage) -> int | None:
     """Return the number of the alpha channel among the samples of a pixel, counted from 1, or None."""
     first = page.samplesperpixel - len(page.extrasamples) + 1
     return next((band for band, is_alpha in enumerate(page.extrasamples, first) if is_alpha), None)

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 from xml.etree import ElementTree
 
 import numpy as np
 from PIL import Image
+from tifffile import PHOTOMETRIC, TiffFile, TiffFileError, TiffPage, TiffPageSeries
 
 from lib.files.gdal import NODATA_TAG, ORIENTATION_TAG, read_pages
 from lib.files.palettes import log_lookup_table
@@ -19,9 +19,6 @@ from lib.files.tiff import choose_default_bands, describe_pixels, has_lookup_tab
 from lib.files.units import to_seconds
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
-
-if TYPE_CHECKING:
-    from tifffile import TiffFile, TiffPage, TiffPageSeries
 
 logger = logging.getLogger(__name__)
 
@@ -34,8 +31,6 @@ def read_timing(path: Path) -> tuple[int, np.ndarray | None]:
 
     Raises `InputError` if the file is not a complete movie.
     """
-    from tifffile import TiffFile  # takes time to load
-
     with named_errors(path, "TIFF stack"), TiffFile(path) as tiff:
         n_frames = sum(sizes.get("T", 1) for _, sizes in _find_parts(tiff))
         about = tiff.imagej_metadata or {}
@@ -63,8 +58,6 @@ def _read_ome_times(metadata: str, n_frames: int) -> np.ndarray:
 
 def read_frames(path: Path, *, as_stored: bool = False) -> Iterator[StoredImage]:
     """Yield the upright frames. Labels and depth are read `as_stored`, without palettes and inversion."""
-    from tifffile import PHOTOMETRIC, TiffFile  # takes time to load
-
     with named_errors(path, "TIFF stack"), TiffFile(path) as tiff, ExitStack() as stack:
         image = None
         for part, sizes in _find_parts(tiff):
@@ -82,17 +75,15 @@ def read_frames(path: Path, *, as_stored: bool = False) -> Iterator[StoredImage]
                 yield _to_frame(path, page, pixels, as_stored=as_stored)
 
 
-def _find_parts(tiff: "TiffFile") -> "list[tuple[TiffPageSeries, dict[str, int]]]":
+def _find_parts(tiff: TiffFile) -> list[tuple[TiffPageSeries, dict[str, int]]]:
     """Return the arrays that hold the frames, in order, each with the result of `_name_axes`."""
-    from tifffile import TiffFileError, TiffPageSeries
-
     try:  # Iterating would never end if the pages of a damaged file form a loop, which `len` detects.
         pages = [tiff.pages[idx].aspage() for idx in range(len(tiff.pages))]
     except TiffFileError as error:  # Newer versions of tifffile end the list of pages instead.
         raise InputError(f"is truncated or damaged ({error})") from error
     width = max(page.imagewidth for page in pages)
 
-    def is_frame(page: "TiffPage") -> bool:
+    def is_frame(page: TiffPage) -> bool:
         is_thumbnail = page.is_subifd or (page.is_reduced and page.imagewidth < width)
         return not (is_thumbnail or page.is_mask)
 
@@ -119,13 +110,13 @@ def _find_parts(tiff: "TiffFile") -> "list[tuple[TiffPageSeries, dict[str, int]]
     return parts
 
 
-def _has_frame_per_page(series: "TiffPageSeries", sizes: dict[str, int]) -> bool:
+def _has_frame_per_page(series: TiffPageSeries, sizes: dict[str, int]) -> bool:
     page = series.keyframe
     has_same_axes = "".join(sizes).removeprefix("T") == page.axes.replace("S", "C")
     return has_same_axes and series.size == sizes.get("T", 1) * page.size
 
 
-def _name_axes(series: "TiffPageSeries", largest: "TiffPageSeries", *, is_alone: bool) -> dict[str, int]:
+def _name_axes(series: TiffPageSeries, largest: TiffPageSeries, *, is_alone: bool) -> dict[str, int]:
     """Return the lengths of the axes T, Y, X and C in their stored order, omitting T and C of length 1.
 
     Unless the series `is_alone` in its file, it is read like the `largest` one, which has the most pages.
@@ -156,7 +147,7 @@ def _name_axes(series: "TiffPageSeries", largest: "TiffPageSeries", *, is_alone:
     return sizes
 
 
-def _decode(path: Path, series: "TiffPageSeries") -> np.ndarray:
+def _decode(path: Path, series: TiffPageSeries) -> np.ndarray:
     """Return the stored values in their stored order. GDAL decodes them if imagecodecs is missing."""
     page = series.keyframe
     try:
@@ -170,10 +161,8 @@ def _decode(path: Path, series: "TiffPageSeries") -> np.ndarray:
     return np.moveaxis(values, 3, 1) if page.axes == "SYX" else values
 
 
-def _to_frame(path: Path, page: "TiffPage", pixels: np.ndarray, *, as_stored: bool) -> StoredImage:
+def _to_frame(path: Path, page: TiffPage, pixels: np.ndarray, *, as_stored: bool) -> StoredImage:
     """Interpret the values (H, W, C) of a frame by the tags of its page."""
-    from tifffile import PHOTOMETRIC
-
     pixels = np.array(pixels, np.uint8 if pixels.dtype == bool else pixels.dtype.newbyteorder("="), order="C")
     pixels, n_channels = turn(pixels, page.tags.valueof(ORIENTATION_TAG)), pixels.shape[2]
     if page.photometric == PHOTOMETRIC.PALETTE and page.colormap is not None and not as_stored:
