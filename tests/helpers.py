@@ -16,7 +16,7 @@ from scipy.ndimage import gaussian_filter
 from lib import cli
 from lib.datasets.davis import read_split
 from lib.files.gdal import import_rasterio
-from lib.files.images import accept_image
+from lib.files.images import ImageReader, accept_image
 from lib.files.pairing.sequences import list_in_order
 from lib.pipeline.preprocessing.scaling import show_image
 from scenes import move_disks
@@ -55,6 +55,11 @@ def make_quadrants(height=60, width=92, *, seed=0):
 def to_rgb_array(image, value_range=None):
     """Return an image in memory as the results of a segmenter show it."""
     return show_image(accept_image(image, value_range), value_range)
+
+
+def show_file(path, value_range=None, bands=None):
+    """Return an image file as the results of a script with these options show it."""
+    return show_image(ImageReader(value_range, bands).read(path), value_range)
 
 
 def agreement(labels, expected):

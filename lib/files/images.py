@@ -38,10 +38,10 @@ _OTHER_TIFF_SUFFIXES = (
 
 
 class ImageReader(NamedTuple):
-    """Settings that the images of a run share. See `read_image` for the first two."""
+    """Settings that the images of a run share."""
 
-    value_range: ValueRange | None = None
-    bands: Bands | None = None
+    value_range: ValueRange | None = None  # the values that become black and white; see `scale_image`
+    bands: Bands | None = None  # Files of more than three bands need them, unless tags name the three colors.
     extra_bands: Bands = ()  # These are used as extra channels, so none of them is an alpha channel.
     pixel_spacing: float | None = None  # side of a pixel in micrometers, instead of the scale of a file
 
@@ -68,7 +68,7 @@ class ImageReader(NamedTuple):
         return stored._replace(alpha_band=None) if is_data else stored
 
     def described(self) -> dict[str, str]:
-        """Return the settings of `read_image` as text by name, to compare runs."""
+        """Return the range and the bands as text by name, to compare runs."""
         settings = {"value_range": self.value_range, "bands": self.bands}
         return {name: " ".join(map(str, values or ["default"])) for name, values in settings.items()}
 
@@ -76,27 +76,18 @@ class ImageReader(NamedTuple):
 DEFAULT_READER = ImageReader()
 
 
-def read_image(
-    path: Path, *, value_range: ValueRange | None = None, bands: Bands | None = None
-) -> np.ndarray:
+def read_image(path: Path) -> np.ndarray:
     """Read an image as RGB, (H, W, 3) uint8, upright, and on white where it is transparent.
 
-    An 8-bit image keeps its values, and any other is scaled by `scale_image`. `value_range` are the values
-    that become black and white instead.
-
-    `bands` are counted from 1: red, green and blue; magenta and green; or gray. The alpha channel is ignored
-    then. Files of more than three bands need them, unless tags name the three colors. Raises `InputError`
-    if the file is missing, is not a readable image or lacks a band, or a setting cannot be used.
+    An 8-bit image keeps its values, and any other is scaled by `scale_image`. Raises `InputError` if the file
+    is missing or is not a readable image.
     """
-    reader = ImageReader(value_range, bands)
-    reader.check()
-    image = _unwrap_bytes(reader.read(path))
-    image = replace(image, opacity=None) if bands else image
+    image = _unwrap_bytes(DEFAULT_READER.read(path))
     if image.has_data is not None:  # Nodata is shown as a color here, but does not affect the scaling.
         if np.isnan(image.colors).any():
             raise InputError(f"{path} has NaN pixels")
         image = replace(image, has_data=None, contrast=measure_contrast(image))
-    return show_image(image, value_range)
+    return show_image(image)
 
 
 def read_mask(path: Path, window: Region | None = None, *, image: Path | None = None) -> np.ndarray:
@@ -266,7 +257,8 @@ def accept_image(
 
 def to_raw_image(stored: StoredImage, name: str, *, bands: Bands | None = None) -> RawImage:
     """Separate the colors of an image from its nodata and its alpha channel; `bands` were selected for it."""
-    pixels, has_data = np.ma.getdata(stored.pixels), find_unmasked(stored.pixels)
+    pixels = np.ma.getdata(stored.pixels)
+    has_data = ~np.any(np.ma.getmaskarray(stored.pixels), axis=2) if np.ma.is_masked(stored.pixels) else None
     if pixels.dtype.kind == "f" and not np.isfinite(pixels).all():
         is_finite = np.isfinite(pixels).all(axis=2)
         has_data = is_finite if has_data is None else has_data & is_finite
@@ -284,11 +276,6 @@ def to_raw_image(stored: StoredImage, name: str, *, bands: Bands | None = None) 
         has_separate_bands=len(bands or ()) > 1 and not (stored.has_colors or has_8_bits),
         name=name,
     )
-
-
-def find_unmasked(values: np.ndarray) -> np.ndarray | None:
-    """Return where no channel of an array (H, W, C) is masked, (H, W) bool; None if that is everywhere."""
-    return ~np.any(np.ma.getmaskarray(values), axis=2) if np.ma.is_masked(values) else None
 
 
 def resize_image(image_rgb: np.ndarray, shape: tuple[int, int]) -> np.ndarray:

@@ -10,7 +10,7 @@ import pytest
 import tifffile
 from PIL import Image
 
-from helpers import NEEDS_AVIF, insert_png_chunk, make_quadrants, to_rgb_array
+from helpers import NEEDS_AVIF, insert_png_chunk, make_quadrants, show_file, to_rgb_array
 from lib.files import tiff
 from lib.files.images import (
     ImageReader,
@@ -70,7 +70,7 @@ def test_values_fill_their_bits(tmp_path, name, n_channels, n_bits):
     path = write(tmp_path / name, values)
     np.testing.assert_array_equal(read_image(path), as_rgb(values, 2**n_bits - 1))
     clipped = (values.clip(50, 200) - 50.0) / 150
-    np.testing.assert_array_equal(read_image(path, value_range=(50, 200)), as_rgb(clipped, 1))
+    np.testing.assert_array_equal(show_file(path, value_range=(50, 200)), as_rgb(clipped, 1))
 
 
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16])
@@ -131,7 +131,7 @@ def test_chosen_bands(tmp_path, dtype, planar):
     path = write(tmp_path / "a.tif", stored, planarconfig=planar, compression="zlib")
     value_range = None if dtype == np.uint8 else (0, 255)
     for bands, channels in {(4, 3, 2): [3, 2, 1], (5, 1): [4, 0, 4], (5,): [4]}.items():
-        image_rgb = read_image(path, bands=bands, value_range=value_range)
+        image_rgb = show_file(path, bands=bands, value_range=value_range)
         np.testing.assert_array_equal(image_rgb, as_rgb(values[..., channels], 255))
     for bands, error in (
         (None, r"a\.tif has 5 bands; select three"),
@@ -139,7 +139,7 @@ def test_chosen_bands(tmp_path, dtype, planar):
         ((1, 2, 3, 4), "`bands` 1 2 3 4: expected one to three bands"),
     ):
         with pytest.raises(InputError, match=error):
-            read_image(path, bands=bands)
+            show_file(path, bands=bands)
 
 
 def test_fourth_band_without_a_meaning_is_left_out(tmp_path, caplog):
@@ -148,13 +148,13 @@ def test_fourth_band_without_a_meaning_is_left_out(tmp_path, caplog):
     path = write(tmp_path / "a.tif", values, photometric="rgb", extrasamples=["unspecified"])
     np.testing.assert_array_equal(read_image(path), IMAGE_RGB)
     assert "a.tif has 4 bands, but superpixels use only 3" in caplog.text
-    np.testing.assert_array_equal(read_image(path, bands=(4,)), as_rgb(GREY, 255))
+    np.testing.assert_array_equal(show_file(path, bands=(4,)), as_rgb(GREY, 255))
 
 
 def test_floats_and_nan(tmp_path):
     values = RAMP.astype(np.float32)
     path = write(tmp_path / "a.tif", values, photometric="rgb")
-    np.testing.assert_allclose(read_image(path, value_range=(0, 2)), RAMP * 127.5, atol=0.51)
+    np.testing.assert_allclose(show_file(path, value_range=(0, 2)), RAMP * 127.5, atol=0.51)
     np.testing.assert_allclose(read_image(path), RAMP * 255, atol=0.51)
     values[3, 4, 1] = np.nan
     write(path, values, photometric="rgb")
@@ -215,7 +215,7 @@ def test_pages_count_as_bands(tmp_path, caplog, options):
     assert "a.tif has 4 bands, but superpixels use only 1" in caplog.text
     np.testing.assert_array_equal(read_values(tmp_path / "a.tif"), np.moveaxis(pages, 0, 2))
     expected = np.moveaxis(pages[[3, 0, 1]], 0, 2)
-    np.testing.assert_array_equal(read_image(tmp_path / "a.tif", bands=(4, 1, 2)), expected)
+    np.testing.assert_array_equal(show_file(tmp_path / "a.tif", bands=(4, 1, 2)), expected)
 
 
 def test_an_array_that_tifffile_saved_with_a_page_for_each_row(tmp_path):

@@ -9,7 +9,7 @@ import rasterio
 import scipy.io
 import tifffile
 
-from helpers import write_geotiff
+from helpers import show_file, write_geotiff
 from lib.datasets.channels import find_channels
 from lib.files.images import read_image, read_mask
 from lib.files.values import read_values
@@ -168,7 +168,7 @@ def test_pictures_of_9_to_15_bits(tmp_path, kind, n_bits):
     for value_range, top in ((None, white), ((0, white // 2), white // 2)):
         expected = np.rint(255 * np.minimum(values / top, 1))
         expected = 255 - expected if kind == "white is 0" else expected
-        found = read_image(path, value_range=value_range)[..., 0]
+        found = show_file(path, value_range=value_range)[..., 0]
         np.testing.assert_allclose(found, expected, atol=1)
 
 

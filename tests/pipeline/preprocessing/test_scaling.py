@@ -13,7 +13,7 @@ from skimage.data import astronaut
 
 import eval_base_model
 import segment
-from helpers import agreement, write_frames
+from helpers import agreement, show_file, write_frames
 from lib.datasets.folder import FolderDataset
 from lib.evaluation.methods import NetworkMethod
 from lib.files.images import ImageReader, accept_image, read_image
@@ -184,13 +184,13 @@ def test_a_weak_band_keeps_its_structure(tmp_path, bands):
     tifffile.imwrite(
         tmp_path / "a.tif", np.uint16(scene * [200, 2, 30] + 500).transpose(2, 0, 1), photometric=1
     )
-    assert (np.ptp(read_image(tmp_path / "a.tif", bands=bands), axis=(0, 1)) > 220).all()
+    assert (np.ptp(show_file(tmp_path / "a.tif", bands=bands), axis=(0, 1)) > 220).all()
 
 
 @pytest.mark.parametrize("bands", [None, (1, 2, 3)])
 def test_colors_are_not_balanced(tmp_path, bands):
     tifffile.imwrite(tmp_path / "a.tif", np.uint16(IMAGE) * np.uint16([10, 257, 257]), photometric="rgb")
-    image_rgb = read_image(tmp_path / "a.tif", bands=bands)
+    image_rgb = show_file(tmp_path / "a.tif", bands=bands)
     assert image_rgb[..., 0].max() <= 10
     np.testing.assert_array_equal(image_rgb[..., 1:], IMAGE[..., 1:])
 
