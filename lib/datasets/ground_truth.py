@@ -5,14 +5,13 @@ import math
 import statistics
 from collections.abc import Mapping
 from functools import reduce
-from typing import NamedTuple
 
 import numpy as np
 from scipy.ndimage import gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
 from skimage.segmentation import clear_border, find_boundaries
 
-from lib.datasets.base import FileDataset, SegmentedImage, check_image
+from lib.datasets.base import FileDataset, check_image
 from lib.files.images import is_image, read_image_shape
 from lib.pipeline.preprocessing.resampling import fill_holes
 from lib.runtime.defaults import VOID
@@ -37,14 +36,6 @@ _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin obj
 # A wide shape is a sample of its surroundings if its outline avoids edges, or if its colors differ from those
 # around it by less than this many standard deviations.
 _AVOIDING_RATIO, _MAX_SAMPLE_CONTRAST = 0.85, 0.2
-
-
-class _Survey(NamedTuple):
-    """What the first annotation of an image shows."""
-
-    name: str
-    spixel_area: float  # the largest mean area of superpixels that resolves its objects; inf without any
-    unlabeled: int | None  # the label of all pixels between the strokes, if it consists of scribbles
 
 
 def check_mask_sizes(*datasets: FileDataset) -> None:
@@ -79,40 +70,37 @@ def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
     Returns the largest mean area of superpixels, in pixels, at which the objects of a typical image are
     resolved, and whether unlabeled pixels seem to count as a class.
     """
-    with_objects: list[_Survey] = []
+    spixel_areas, scribbled = [], []  # of the images with objects
     for name, dataset in datasets.items():
-        indices = range(0, len(dataset), math.ceil(len(dataset) / _N_SURVEYED))
-        surveys = [_survey(dataset[idx]) for idx in indices]
-        with_objects += [each for each in surveys if each.spixel_area < math.inf]
-        if empty := [each.name for each in surveys if each.spixel_area == math.inf]:
+        indices, empty = range(0, len(dataset), math.ceil(len(dataset) / _N_SURVEYED)), []
+        for image in map(dataset.__getitem__, indices):
+            labels = image.annotations[0]
+            if not _has_two_labels(labels):
+                empty.append(image.name)
+                continue
+            values, counts = np.unique(labels[labels != VOID], return_counts=True)
+            background = int(values[counts.argmax()])
+            is_object = (labels != background) & (labels != VOID)
+            spixel_areas.append(_resolving_area(labels, is_object))
+            extra = [] if image.extra is None else [fill_holes(image.extra)]
+            if all(_are_samples(is_object, labels == background, each) for each in (image.image_rgb, *extra)):
+                scribbled.append((image.name, background))
+        if empty:
             text = "%d of %d checked images in %s have no object, such as %s; check their ground truth"
-            logger.warning(text, len(empty), len(surveys), name, empty[0])
-    scribbled = [each for each in with_objects if each.unlabeled is not None]
-    is_sparse = len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(with_objects)
+            logger.warning(text, len(empty), len(indices), name, empty[0])
+    is_sparse = len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(spixel_areas)
     if is_sparse:
-        name, _, unlabeled = scribbled[0]
+        name, unlabeled = scribbled[0]
         text = (
             "the ground truth of %s looks like scribbles or sample polygons, which do not reach the "
             "boundaries of the objects; if the label %d means unlabeled, give `ignore_label` %d"
         )
         logger.warning(text, name, unlabeled, unlabeled)
-    return statistics.median([each.spixel_area for each in with_objects] or [math.inf]), is_sparse
+    return statistics.median(spixel_areas or [math.inf]), is_sparse
 
 
 def _has_two_labels(labels: np.ndarray) -> bool:
     return bool(((labels != VOID) & (labels != labels.max())).any())
-
-
-def _survey(image: SegmentedImage) -> _Survey:
-    labels = image.annotations[0]
-    if not _has_two_labels(labels):
-        return _Survey(image.name, math.inf, None)
-    values, counts = np.unique(labels[labels != VOID], return_counts=True)
-    background = int(values[counts.argmax()])
-    is_object = (labels != background) & (labels != VOID)
-    channels = [image.image_rgb] if image.extra is None else [image.image_rgb, fill_holes(image.extra)]
-    is_scribbled = all(_are_samples(is_object, labels == background, each) for each in channels)
-    return _Survey(image.name, _resolving_area(labels, is_object), background if is_scribbled else None)
 
 
 def _resolving_area(labels: np.ndarray, is_object: np.ndarray) -> float:

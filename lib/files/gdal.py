@@ -224,7 +224,13 @@ def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | Non
     chosen = to_channels(bands) if bands else colors or data
     if len(chosen) not in (1, 3):
         raise must_choose(file.count)
-    values, is_empty = _read(file, chosen, window)
+    part = _to_window(window)
+    values = np.moveaxis(file.read(chosen, window=part), 0, -1)
+    is_empty = ~np.isfinite(values)  # (H, W, C); this also covers nodata and transparent pixels
+    if opacity not in chosen:
+        is_empty |= np.moveaxis(file.read_masks(chosen, window=part), 0, -1) == 0
+        if opacity:  # GDAL ignores it beside nodata
+            is_empty |= file.read(opacity, window=part)[..., None] == 0
     is_masked = is_empty.all(axis=2, keepdims=True) | ~np.isfinite(values).all(axis=2, keepdims=True)
     # Where only some bands hold nodata, that value must not widen their range, unless it is a pure color.
     if values.dtype != np.uint8 and (file.nodata != 0 or (bands and list(chosen) != colors)):
@@ -239,7 +245,7 @@ def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | Non
             palette[index] = color[:3]
         values = palette[values[..., 0]]
     elif bands is None and opacity:
-        values = np.concatenate([values, file.read(opacity, window=_to_window(window))[..., None]], axis=2)
+        values = np.concatenate([values, file.read(opacity, window=part)[..., None]], axis=2)
     pixels = np.ma.MaskedArray(values, np.broadcast_to(is_masked, values.shape))
     has_opacity = bands is None and opacity is not None
     return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors, alpha_band=opacity)
@@ -253,21 +259,6 @@ def _read_all(file: "DatasetReader", window: Region | None) -> StoredImage:
     is_empty[is_color] = is_empty[is_color].all(axis=0)
     pixels = np.moveaxis(np.ma.MaskedArray(file.read(window=part), is_empty), 0, -1)
     return StoredImage(pixels, has_colors=colors == [1, 2, 3], alpha_band=alpha_band)
-
-
-def _read(
-    file: "DatasetReader", bands: Sequence[int], window: Region | None
-) -> tuple[np.ndarray, np.ndarray]:
-    """Read bands (H, W, C), and where each holds nodata, or is not finite or transparent."""
-    part = _to_window(window)
-    values = np.moveaxis(file.read(bands, window=part), 0, -1)
-    is_empty = ~np.isfinite(values)
-    _, _, opacity = _roles(file)
-    if opacity not in bands:
-        is_empty |= np.moveaxis(file.read_masks(bands, window=part), 0, -1) == 0
-        if opacity:  # GDAL ignores it beside nodata
-            is_empty |= file.read(opacity, window=part)[..., None] == 0
-    return values, is_empty
 
 
 def _to_window(region: Region | None) -> tuple[tuple[int, int], ...] | None:

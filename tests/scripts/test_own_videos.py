@@ -351,8 +351,8 @@ def test_the_name_of_a_video_in_val_keeps_it_out_of_training(name, n_trained, fi
     write_video("reef", draw(1, (-3, -2, -1)), [1], root="videos/train")
     numbers = range(first_number, first_number + 3)
     write_video(name, draw(0, (0, 1, 2)), numbers[1:2], root="videos/val", numbers=numbers)
-    split = separate(open_videos("videos/train"), open_videos("videos/val"))
-    assert (len(split.train_set), len(split.val_set), split.is_disjoint) == (n_trained, 1, True)
+    train_set, val_set, is_disjoint = separate(open_videos("videos/train"), open_videos("videos/val"))
+    assert (len(train_set), len(val_set), is_disjoint) == (n_trained, 1, True)
 
 
 @pytest.mark.slow
