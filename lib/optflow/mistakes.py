@@ -38,7 +38,7 @@ _MISTAKES = (
 
 
 def reject_wrong_flow(stored: FlowArchive | FlowFiles, video: Video) -> None:
-    """Raise `InputError` if the flow of a video is late or reversed, or has swapped channels.
+    """Raise `InputError` if the flow of a video is late, reversed or misordered, or has swapped channels.
 
     Only a few frames are compared. A video file is decoded completely to reach them.
     """
@@ -73,9 +73,23 @@ def _find_mistake(stored: FlowArchive | FlowFiles, video: Video) -> str | None:
             if idx + step in frames:
                 errors += _measure_errors(flows[idx][..., channels], frames[idx], frames[idx + step])
         own, zero, *undone = errors
+        if step < 0 and own > _MAX_REMAINDER * zero and _fits_in_reverse_order(stored, frames, checked):
+            advice = "name each file after the frame at which its flow starts"
+            return f"the backward flow is numbered in reverse order, from the last frame; {advice}"
         if min(undone) < min(_MAX_ERROR_RATIO * own, _MAX_REMAINDER * zero):
             return f"the {direction} flow fits clearly better {_MISTAKES[np.argmin(undone)]}"
     return None
+
+
+def _fits_in_reverse_order(
+    stored: FlowArchive | FlowFiles, frames: dict[int, np.ndarray], checked: set[int]
+) -> bool:
+    """Return True if the backward flow explains the frames when it is counted from the end of the video."""
+    errors = np.zeros(len(_TRANSFORMS))
+    for idx in checked - {0}:
+        flow = fit_flow(stored.read_frame(stored.n_frames - idx), frames[idx].shape)
+        errors += _measure_errors(flow[..., 2:], frames[idx], frames[idx - 1])
+    return bool(errors[0] < _MAX_ERROR_RATIO * errors[1])
 
 
 def _count_leading_zeros(stored: FlowArchive | FlowFiles) -> int:

@@ -353,6 +353,20 @@ def test_reversed_or_swapped_flow_is_rejected_everywhere(frames, n_files, forwar
             use()
 
 
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_backward_flow_that_is_numbered_from_the_last_frame_is_rejected(tmp_path, is_reversed):
+    """A reversed video gives such files."""
+    motions = np.array([(0, 6), (0, 6), (-3, -2), (-3, -2)])
+    corners = np.array([100, 250]) - np.cumsum([(0, 0), *motions], axis=0)
+    frames = write_frames(tmp_path / "clip", [astronaut()[y : y + 42, x : x + 60] for y, x in corners])
+    for idx, motion in enumerate(motions):
+        write_flow(Path(f"a/{idx}.flo"), *motion)
+        write_flow(Path(f"b/{3 - idx if is_reversed else idx}.flo"), *-motion)
+    for use in list_uses(frames, "a", "b"):
+        with pytest.raises(InputError, match="numbered in reverse order") if is_reversed else nullcontext():
+            use()
+
+
 @pytest.mark.parametrize("path", ["flow", "flow/1.flo"])
 def test_the_flow_of_a_single_frame_is_checked_too(frames, path):
     settings = FlowSettings("medium", [Path(path)])
