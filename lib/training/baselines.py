@@ -33,14 +33,13 @@ def choose_baselines(
     model: SuperpixelModel,
     initial: SuperpixelModel | None = None,
     *,
-    base: SuperpixelModel | None = None,
     with_default_flow: bool = False,
     replicates_default: bool = False,
     has_new_detector: bool = False,
 ) -> list[Baseline]:
     """Return the baselines of a run that trains `model`. The first one wins a tie.
 
-    They are the `initial` model if the run has one, the `base` of a composite without and with the extra
+    They are the `initial` model if the run has one, the base of a composite without and with the extra
     channels, and `fast_flow` if `with_default_flow`. Any other run is compared with the default model, which
     it only has to match if it `replicates_default`. The margin of a match is wider if the run
     `has_new_detector` instead of a pretrained one. A pretrained model whose file is missing is omitted.
@@ -49,7 +48,7 @@ def choose_baselines(
     if initial is not None:
         baselines.append(Baseline(initial, needs_significance=not isinstance(model, CompositeSSNModel)))
     if model.inputs.n_channels:
-        base = base or model.colour_alone()
+        base = model.colour_alone()
         baselines += [Baseline(base, name=RGB_ALONE), Baseline(base, name=TRAINING_FREE, with_extra=True)]
     if with_default_flow and DEFAULT_COMPOSITE_WEIGHTS.exists():
         baselines.append(Baseline(DEFAULT_COMPOSITE_WEIGHTS, name=DEFAULT_FLOW_MODEL))
