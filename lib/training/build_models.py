@@ -7,8 +7,9 @@ checkpoints. `arguments` are those of the model class in `model.py`, and overrid
 from pathlib import Path
 from typing import Any
 
-from lib.checkpoints.weights import LoadedModel, add_contours, load_model
+from lib.checkpoints.weights import LoadedModel, load_model
 from lib.evaluation.methods import have_same_weights
+from lib.networks.detector import ContourNetwork
 from lib.networks.inputs import InputScales
 from lib.pipeline.plan import MergeSettings
 from lib.runtime.defaults import (
@@ -129,14 +130,12 @@ def initialize_student(
     return student._replace(scales=scales, merging=teacher.merging if factor == 1 else student.merging)
 
 
-def copy_detector(start: LoadedModel, path: Path) -> LoadedModel:
-    """Return a model with the boundary detector of a checkpoint; "none" leaves it unchanged."""
-    if str(path) == NO_NETWORK:
-        return start
+def load_detector(path: Path, parameter: str) -> ContourNetwork:
+    """Load the boundary detector of a checkpoint. Error messages refer to `path` by the name `parameter`."""
     detector = load_model(path).model.contours
     if detector is None:
-        raise InputError(f"--detector {path} has no boundary detector; use fast, for example")
-    return add_contours(start, detector)
+        raise InputError(f"--{parameter} {path} has no boundary detector; use fast, for example")
+    return detector
 
 
 def _build_base(merging: MergeSettings, **arguments: Any) -> LoadedModel:

@@ -29,12 +29,7 @@ class Verdict(NamedTuple):
 
 
 def draw_training(log: Log, path: Path, metric: str, verdict: Verdict | None = None) -> None:
-    """Write the figure of a run whose checkpoints are compared by `metric`."""
-    save_figure(plot_training(log, metric, verdict), path)
-
-
-def plot_training(log: Log, metric: str, verdict: Verdict | None = None) -> Figure:
-    """Plot the score that selects the checkpoint, the losses, further scores and the learning rate."""
+    """Plot the `metric` that selects the checkpoint, the losses, further scores and the learning rate."""
     # Without validation images, the score is only the step.
     scores = _read_curves([line for line in log if line.keys() > {"step", "score"}])
     training = _read_curves([line for line in log if "score" not in line], _N_POINTS)
@@ -56,7 +51,7 @@ def plot_training(log: Log, metric: str, verdict: Verdict | None = None) -> Figu
         axes.ticklabel_format(useOffset=False)
         axes.grid(color="0.9")
         axes.legend(fontsize="small")
-    return figure
+    save_figure(figure, path)
 
 
 def _further_panels(training: Curves, scores: Curves, metric: str) -> dict[str, Curves]:

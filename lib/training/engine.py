@@ -9,9 +9,8 @@ from torch import nn
 from torch.backends import cudnn
 from tqdm import tqdm
 
-from lib.runtime.errors import InputError
 from lib.runtime.notices import hides_progress
-from lib.runtime.ranks import data_parallel
+from lib.runtime.ranks import data_parallel, on_first_rank
 from lib.training.crops import Batch
 from lib.training.optimizers import learning_rate, update_average
 from lib.training.state import Training
@@ -33,14 +32,15 @@ def train(run: Training) -> None:
         run.start_clock()
         with tqdm(total=recipe.n_steps, initial=run.step, unit="step", disable=hides_progress()) as progress:
             while True:
-                is_validated, is_saved = run.is_validation_due(), run.is_checkpoint_due()
+                is_validated = run.is_validation_due()
+                is_saved = run.step > 0 and run.step % settings.save_interval == 0
                 is_new_stage = run.first_step < run.step == recipe.distill_steps
                 if is_validated or is_saved or is_new_stage or run.step % settings.log_interval == 0:
                     run.log()  # This raises if a loss is not finite, so broken weights are never validated.
                 if is_validated:
-                    _validate(run)
+                    run.validate()
                 if is_saved:
-                    run.save_periodic()
+                    on_first_rank(lambda: run.folder.save_periodic(run.state(), settings.n_kept))
                 if run.has_ended():
                     break
                 if is_new_stage:
@@ -68,16 +68,6 @@ def _take_step(run: Training, compute_losses: nn.Module, batches: Mapping[str, B
     grad_norms = [task.update_weights(rate) for task in tasks]
     update_average(run.segmenter.model, model, run.step + 1, recipe.ema_decay)
     run.count_step({"loss": loss, **terms, "grad_norm": torch.stack(grad_norms).norm()})
-
-
-def _validate(run: Training) -> None:
-    """Validate, and save the best model. Diverged weights can give NaN here while the loss is finite."""
-    try:
-        run.validate()
-    except InputError as error:
-        if run.step > 0 and "NaN" in str(error):
-            error.add_note("if the run has diverged, lower `learning_rate`")
-        raise
 
 
 @contextmanager

@@ -1,11 +1,21 @@
 """The files in the folder of a training run."""
 
+from pathlib import Path
+from unittest.mock import patch
+
 import numpy as np
 from PIL import Image
 
-from lib.training.curves import plot_training
+from lib.training import curves
 from lib.training.run_folder import RunFolder
 from lib.training.state import VALIDATION_METRICS
+
+
+def plot_training(log, metric):
+    """Return the figure that `draw_training` would save."""
+    with patch.object(curves, "save_figure") as save_figure:
+        curves.draw_training(log, Path("curves.png"), metric)
+    return save_figure.call_args.args[0]
 
 
 def test_a_validation_renders_the_curves(tmp_path, rendered_figures):

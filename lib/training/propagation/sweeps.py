@@ -58,7 +58,10 @@ def train_propagator(
         raise RunError("no training clip shows an object; raise `n_clips`")
     torch.manual_seed(seed)
     network, rng, recipe = Propagator(), np.random.default_rng(seed), replace(_RECIPE, n_steps=n_steps)
-    optimizers = _build_optimizers(network, recipe)
+    projection = network.project.weight
+    layers = nn.ParameterList(each for each in network.parameters() if each is not projection)
+    optimizers = build_optimizers(recipe, layers, outputs=[network.output.weight, network.match_log_weights])
+    optimizers += build_optimizers(recipe, network.project, _PROJECTION_FACTOR, outputs=[projection])
     sweeps = [_draw_losses(network, train, rng) for _ in range(_N_SWEEPS)]
     score = partial(validate, network, val)
     train_on_streams(network, optimizers, sweeps, TERM_WEIGHTS, score, recipe=recipe, rng=rng, out=out)
@@ -79,16 +82,6 @@ def validate(network: Propagator, examples: Sequence[ClipExample]) -> float:
             ious.append(_hard_iou(results[-1], truth)[1:].mean().item())
         scores.append(fmean(ious))
     return fmean(scores) if scores else 0.0
-
-
-def _build_optimizers(network: Propagator, recipe: Recipe) -> list[torch.optim.Optimizer]:
-    """Build the optimizers of the layers, and a slower one for the projection."""
-    projection = network.project.weight
-    layers = nn.ParameterList(each for each in network.parameters() if each is not projection)
-    return [
-        *build_optimizers(recipe, layers, outputs=[network.output.weight, network.match_log_weights]),
-        *build_optimizers(recipe, network.project, _PROJECTION_FACTOR, outputs=[projection]),
-    ]
 
 
 def _draw_losses(
