@@ -24,7 +24,7 @@ from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
 from lib.training.clicks.examples import build_click_examples, split_by_content
-from lib.training.clicks.run import finetune_on_backgrounds, train_click_network
+from lib.training.clicks.run import train_click_network
 from lib.training.scenes.click_scenes import ClickData
 
 EXAMPLES = (
@@ -64,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> Path:
             network = load_click_network(first_stage)
             n_steps = math.ceil(n_steps * N_FINETUNING_STEPS / N_STEPS)
         logging.info("fine-tuning on backgrounds")
-        finetune_on_backgrounds(network, train, val, out, n_steps=n_steps, seed=args.seed)
+        train_click_network(train, val, out, n_steps=n_steps, seed=args.seed, teacher=network)
     logging.log(RESULT, "saved the network; use it with Superpixels.selector(weights=%r)", str(out))
     return out
 

@@ -20,7 +20,7 @@ from lib.runtime.signals import Stop, stop_flag
 from lib.training.clicks import examples as click_examples
 from lib.training.clicks.episodes import Episode
 from lib.training.clicks.examples import build_click_examples
-from lib.training.clicks.run import finetune_on_backgrounds, train_click_network, validate
+from lib.training.clicks.run import train_click_network, validate
 from lib.training.run_folder import read_log
 from lib.training.scenes import propagation_clips
 from lib.training.scenes.click_scenes import SceneGenerator
@@ -150,7 +150,7 @@ def test_fine_tuning_may_change_backgrounds_and_scenes_with_flow(
         [studio._replace(background_odds=background_odds, regions=regions)],
         tmp_path / "clicks.pth",
     )
-    finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), examples, examples, out, n_steps=2, seed=0)
+    train_click_network(examples, examples, out, n_steps=2, seed=0, teacher=load_click_network(CLICK_WEIGHTS))
     assert (read_log(out.with_suffix(".jsonl"))[-1]["drift"] == 0) == is_free
 
 
@@ -158,7 +158,7 @@ def test_fine_tuning_may_change_backgrounds_and_scenes_with_flow(
 def test_fine_tuning_keeps_its_last_weights(studio, tmp_path, monkeypatch):
     monkeypatch.setattr("lib.training.clicks.run.validate", Mock(side_effect=[0.9, 0.8]))
     out = tmp_path / "clicks.pth"
-    finetune_on_backgrounds(load_click_network(CLICK_WEIGHTS), [studio], [studio], out, n_steps=2, seed=0)
+    train_click_network([studio], [studio], out, n_steps=2, seed=0, teacher=load_click_network(CLICK_WEIGHTS))
     assert read_checkpoint(out)["step"] == 2
 
 

@@ -45,51 +45,38 @@ _BACKGROUND_KINDS, _N_BACKGROUND_REPEATS = ("studio", "scenery"), 4
 
 
 def train_click_network(
-    train: Sequence[ClickExample], val: Sequence[ClickExample], out: Path, *, n_steps: int, seed: int
-) -> None:
-    """Train a new network to select objects, and save it to the file `out`; see `train_on_streams`."""
-    torch.manual_seed(seed)
-    train, val = ([each._replace(background_odds=0) for each in split] for split in (train, val))
-    _train(ClickNetwork(), train, val, out, replace(_RECIPE, n_steps=n_steps), seed)
-
-
-def finetune_on_backgrounds(
-    teacher: ClickNetwork,
     train: Sequence[ClickExample],
     val: Sequence[ClickExample],
     out: Path,
     *,
     n_steps: int,
     seed: int,
-) -> None:
-    """Train a copy of a network to select backgrounds, while its masks of objects stay close to its own.
-
-    It trains without dropout and weight decay, which would change these masks. In scenes with flow, they
-    may change freely, because the teacher may have been trained with another flow model. The last weights
-    are kept, because the validation scenes have too few backgrounds to show the progress.
-    """
-    backgrounds = [each for each in train if each.kind in _BACKGROUND_KINDS]
-    recipe = replace(_RECIPE, n_steps=n_steps, learning_rate=_FINETUNING_RATE)
-    network = deepcopy(teacher.eval()).requires_grad_()
-    _train(network, [*train, *_N_BACKGROUND_REPEATS * backgrounds], val, out, recipe, seed, teacher)
-
-
-def _train(
-    network: ClickNetwork,
-    train: Sequence[ClickExample],
-    val: Sequence[ClickExample],
-    out: Path,
-    recipe: Recipe,
-    seed: int,
     teacher: ClickNetwork | None = None,
 ) -> None:
-    rng = np.random.default_rng(seed)
+    """Train a new network to select objects, and save it to the file `out`; see `train_on_streams`.
+
+    A copy of a `teacher` instead learns to select backgrounds, while its masks of objects stay close to the
+    teacher's. It trains without dropout and weight decay, which would change these masks. In scenes with flow,
+    they may change freely, because the teacher may have been trained with another flow model. Its last weights
+    are kept, because the validation scenes have too few backgrounds to show the progress.
+    """
+    rng, recipe = np.random.default_rng(seed), replace(_RECIPE, n_steps=n_steps)
+    if teacher is None:
+        torch.manual_seed(seed)
+        network, weights, weight_decay = ClickNetwork(), _TERM_WEIGHTS, _WEIGHT_DECAY
+        train, val = ([each._replace(background_odds=0) for each in split] for split in (train, val))
+    else:
+        network = deepcopy(teacher.eval()).requires_grad_()
+        weights, weight_decay = _TERM_WEIGHTS | {"drift": _DRIFT_WEIGHT}, 0
+        recipe = replace(recipe, learning_rate=_FINETUNING_RATE)
+        backgrounds = [each for each in train if each.kind in _BACKGROUND_KINDS]
+        train = [*train, *_N_BACKGROUND_REPEATS * backgrounds]
+
     optimizers = build_optimizers(recipe, network, outputs=[network.output.weight])
-    optimizers[0].param_groups[0]["weight_decay"] = 0 if teacher else _WEIGHT_DECAY
+    optimizers[0].param_groups[0]["weight_decay"] = weight_decay
     epoch = [*train, *(each for each in train if each.kind in _REPEATED_KINDS)]
     examples = cycle(epoch[idx] for idx in rng.permutation(len(epoch)))
     streams = [_draw_losses(network, teacher, examples, rng) for _ in range(_N_STREAMS)]
-    weights = _TERM_WEIGHTS | ({"drift": _DRIFT_WEIGHT} if teacher else {})
     score = partial(validate, network, val)
     train_on_streams(
         network,
