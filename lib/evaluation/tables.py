@@ -229,7 +229,8 @@ def write_tables(
     pages, all_curves = {}, []
     for (dataset,), dataset_rows in group(means, ["dataset"]).items():
         runs = side_by_side(dataset_rows, weights)
-        worst = [_without_errors(run) | {name: run[f"{name}_worst"] for name in pair_metrics} for run in runs]
+        worst = [run | {name: run[f"{name}_worst"] for name in pair_metrics} for run in runs]
+        worst = _without(worst, *map(error_column, WITH_ERRORS))
         own, common = average_curves(dataset_rows)
         all_curves += own + common
         videos = [row for row in summaries if row["video"] and row["dataset"] == dataset]
@@ -250,23 +251,17 @@ def write_tables(
     write_csv(out_dir / "scores.csv", rows)
     write_csv(out_dir / "seconds.csv", seconds)
     if all_curves:
-        write_csv(out_dir / "curve_means.csv", _without_model(all_curves))
+        write_csv(out_dir / "curve_means.csv", _without(all_curves, "model"))
     more: dict[str, Sequence[Row]] = {"curve_means": all_curves}
     if comparisons:
-        write_csv(out_dir / "comparisons.csv", _without_model(comparisons))
+        write_csv(out_dir / "comparisons.csv", _without(comparisons, "model"))
         more["comparisons"] = comparisons
     write_summary(out_dir, "", record, pages, metrics, summaries, **more)
 
 
-def _without_errors(summary: Row) -> Row:
-    """Return a summary without its standard errors."""
-    errors = set(map(error_column, WITH_ERRORS))
-    return {name: value for name, value in summary.items() if name not in errors}
-
-
-def _without_model(rows: Sequence[Row]) -> list[Row]:
-    """Return rows without the column "model"."""
-    return [{name: value for name, value in row.items() if name != "model"} for row in rows]
+def _without(rows: Sequence[Row], *columns: str) -> list[Row]:
+    """Return rows without some columns."""
+    return [{name: value for name, value in row.items() if name not in columns} for row in rows]
 
 
 def write_summary(
@@ -289,10 +284,10 @@ def write_summary(
         page += [f"## {title}\n\n{table}" for title, table in tables.items() if table]
     page.append(", ".join(f"{metric.symbol}: {metric.title}" for metric in metrics))
     write_text(out_dir / f"{prefix}summary.md", "\n\n".join(page) + "\n")
-    rows = [_without_errors(row) for row in summaries]
+    rows = _without(summaries, *map(error_column, WITH_ERRORS))
     # The key "base" could be taken for the name of a pretrained model, so such models are named.
     has_pretrained = any(row.get("model") in SHIPPED_WEIGHTS for row in rows)
-    write_csv(out_dir / f"{prefix}summary.csv", rows if has_pretrained else _without_model(rows))
+    write_csv(out_dir / f"{prefix}summary.csv", rows if has_pretrained else _without(rows, "model"))
     content = {**record, "summaries": summaries, **more}
     write_text(out_dir / f"{prefix}results.json", to_json(content, indent=2) + "\n")
 
