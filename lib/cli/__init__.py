@@ -6,13 +6,11 @@ export_model.py is a short example of a script.
 from lib.cli.entry_point import Parser, run
 from lib.cli.options import (
     CHANNEL_OPTIONS,
-    DEFAULT_BASE_WEIGHTS,
     FOLDER_OPTIONS,
     FROM_WEIGHTS,
     REPO_ROOT,
     SEVERAL,
     add_gap_or_auto,
-    add_options,
     add_shared,
     channel_names,
     channel_options,
@@ -21,7 +19,6 @@ from lib.cli.options import (
     image_reader,
     load_base,
     load_composite,
-    option,
     stored_frame_gap,
     uses_davis,
 )

@@ -56,9 +56,9 @@ def train_click_network(
     """Train a new network to select objects, and save it to the file `out`; see `train_on_streams`.
 
     A copy of a `teacher` instead learns to select backgrounds, while its masks of objects stay close to the
-    teacher's. It trains without dropout and weight decay, which would change these masks. In scenes with flow,
-    they may change freely, because the teacher may have been trained with another flow model. Its last weights
-    are kept, because the validation scenes have too few backgrounds to show the progress.
+    teacher's. It trains without dropout and weight decay, which would change these masks. In scenes with
+    flow, they may change freely, because the teacher may have been trained with another flow model. The last
+    weights are kept, because the validation scenes have too few backgrounds to show the progress.
     """
     rng, recipe = np.random.default_rng(seed), replace(_RECIPE, n_steps=n_steps)
     if teacher is None:
@@ -77,17 +77,9 @@ def train_click_network(
     epoch = [*train, *(each for each in train if each.kind in _REPEATED_KINDS)]
     examples = cycle(epoch[idx] for idx in rng.permutation(len(epoch)))
     streams = [_draw_losses(network, teacher, examples, rng) for _ in range(_N_STREAMS)]
-    score = partial(validate, network, val)
+    score, keeps_last = partial(validate, network, val), teacher is not None
     train_on_streams(
-        network,
-        optimizers,
-        streams,
-        weights,
-        score,
-        recipe=recipe,
-        rng=rng,
-        out=out,
-        keeps_last=bool(teacher),
+        network, optimizers, streams, weights, score, recipe=recipe, rng=rng, out=out, keeps_last=keeps_last
     )
 
 
