@@ -420,23 +420,19 @@ def _warn_of_unused_model(args: argparse.Namespace, loaded: LoadedModel, weights
 def _segment_images(
     args: argparse.Namespace, loaded: LoadedModel, segmenter: Segmenter, flow: FlowSettings | None
 ) -> RunSummary:
-    reader = image_reader(args)
+    reader, channels = image_reader(args), channel_options(args)
     find_extras: FindExtras | None = None
     if flow is not None:
         from lib.optflow.sources import flows_of_images
 
         find_extras = partial(flows_of_images, settings=flow, reader=reader)
-    elif channel_options(args) is not None:
-        find_extras = partial(_find_channels, args, loaded)
+    elif channels is not None:
+        from lib.datasets.channels import find_channels
+
+        def find_extras(images: Sequence[Path]) -> Sequence[ChannelFiles]:
+            return check_channels(args, loaded, find_channels(images, **channels))
+
     return segment_images(segmenter, _read_options(args, ImageOptions), reader, find_extras)
-
-
-def _find_channels(
-    args: argparse.Namespace, loaded: LoadedModel, images: Sequence[Path]
-) -> Sequence[ChannelFiles]:
-    from lib.datasets.channels import find_channels
-
-    return check_channels(args, loaded, find_channels(images, **(channel_options(args) or {})))
 
 
 def _segment_video(

@@ -84,7 +84,8 @@ class GatedEncoder(Encoder):
         """Describe the channels that the model was trained on. Flow also has a `Motion`."""
         if self.model.inputs.is_flow and small.flow is not None:
             motion = describe_flow(small.flow)
-            return describe_motion(motion, small.shape), motion
+            channels = upsample_cells(motion.vectors, motion.factor, small.shape)
+            return NetworkInput(channels, motion.descriptors, motion.factor, motion.reliability), motion
         assert small.extra is not None
         is_halved = min(factor, self.model.pipeline.downsampling) > 1
         return describe_ranks(small.extra, choose_cell_size(small.shape, is_halved=is_halved)), None
@@ -115,12 +116,6 @@ class GatedEncoder(Encoder):
         edges = trust * model.learned_flow_weight * squares + (1 - confidence) * speed.edges
         foreground = trust * model.foreground_weight * outputs[..., 1:] if outputs.shape[2] > 1 else None
         return Cues(None, foreground, edges, described.factor), trust
-
-
-def describe_motion(motion: Motion, shape: tuple[int, int]) -> NetworkInput:
-    """Return the input of a flow model for an image (H, W)."""
-    channels = upsample_cells(motion.vectors, motion.factor, shape)
-    return NetworkInput(channels, motion.descriptors, motion.factor, motion.reliability)
 
 
 def contour_network_input(
