@@ -53,12 +53,10 @@ _OPTIONS = {
     "batch_size": "batchsize",
     "compiled": "compile",
     "extra_scale": "optflow_scale",
-    "features": "save_features",
     "frame_idx": "optflow_data_fr_idx",
     "images": "image",
     "ignore_background": "eval_iou_ignore_background",
     "label_places": "labels",
-    "labels": "save_labels",
     "learning_rate": "lr",
     "n_annotations": "nannotations",
     "n_extra_features": "optflow_deepfdim",
@@ -68,8 +66,6 @@ _OPTIONS = {
     "n_spixels": "nspix",
     "n_steps": "train_iter",
     "n_workers": "nworkers",
-    "outlines": "save_outlines",
-    "overlay": "out",
     "val_n_spixels": "val_nspix",
 }
 

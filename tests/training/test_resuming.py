@@ -43,3 +43,11 @@ def test_the_data_of_a_run_may_move_but_not_be_replaced(name, capsys):
     write_scenes("other", make_scenes("depth", 3))
     error = fails_with(main, [*options.replace("data/", "other/").split(), "--train_iter=3"], capsys)
     assert "log contains a run on other images" in error
+
+
+@pytest.mark.slow
+def test_a_contradiction_names_the_option_of_the_training_script(capsys):
+    main, options = RUNS["adapt"]
+    main(options.split())
+    error = fails_with(main, ["--resume=auto", "--labels=data/labels"], capsys)
+    assert "--labels ['data/labels'] contradicts" in error
