@@ -51,3 +51,11 @@ def test_a_contradiction_names_the_option_of_the_training_script(capsys):
     main(options.split())
     error = fails_with(main, ["--resume=auto", "--labels=data/labels"], capsys)
     assert "--labels ['data/labels'] contradicts" in error
+
+
+def test_copying_a_detector_replaces_no_model(base_weights, tmp_path, capsys):
+    (tmp_path / "log").mkdir()
+    model = shutil.copy(base_weights, tmp_path / "log/best_model.pth")
+    options = ["--init_weights=fast", "--train_iter=0", "--out_dir=log"]
+    assert "log already contains a model" in fails_with(train_contours.main, options, capsys)
+    assert model.read_bytes() == base_weights.read_bytes()
