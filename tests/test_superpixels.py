@@ -8,6 +8,7 @@ import torch
 
 from lib.pipeline.regions.pooling import pool
 from lib.runtime.errors import InputError
+from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 
 # Label 2 does not occur.
@@ -151,3 +152,12 @@ def test_edges_of_pascalvoc_sp(data_module):
     assert (alone.edge_index.shape, alone.edge_attr.shape) == ((2, 0), (0, 2))
     masked = make_superpixels()
     assert masked.to_pyg("pascalvoc_sp").edge_attr.shape == (len(masked.to_graph().border_lengths), 2)
+
+
+def test_a_level_may_be_finer_than_the_fine_regions_but_not_than_the_pixels():
+    image_rgb = np.random.default_rng(0).integers(0, 256, (12, 17, 3), dtype=np.uint8)
+    regions = Segmenter.from_checkpoint("none")(image_rgb, 4)
+    assert regions.n_clustered < 190
+    assert regions.at(190).n_measured == 190
+    with pytest.raises(InputError, match="204 labelled pixels"):
+        regions.at(205)
