@@ -6,6 +6,7 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
   SLIC and the predecessor cannot produce an exact number, so the closest of three tries counts.
   SLIC has the settings of baselines.py.
 - Clicks select each visible object of the same frames, at 200 superpixels, as in benchmark_clicks.py.
+- Propagation and moving objects have the defaults of propagate_masks.py.
 - The first mask is propagated, and J and F cover all other annotated frames, including the last one.
   An object that is rightly absent scores 1.
 - The moving objects are found without a mask, and evaluated as one foreground, as in
@@ -40,7 +41,7 @@ from benchmarks.benchmark_propagation import (
 )
 from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
-from benchmarks.whole_videos import connect
+from benchmarks.whole_videos import find_objects, open_source
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.base import SegmentedImage
@@ -48,7 +49,9 @@ from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
 from lib.pipeline.encoding.motion import remove_camera_motion
-from ssn_superpixels import InputError, Segmenter, Superpixels, VideoGraph
+from lib.video.annotation.source import VideoSource
+from lib.video.regions import no_progress
+from ssn_superpixels import InputError, Segmenter, Superpixels
 
 FLOW_MODEL = "fast_flow"
 MAX_FRAMES = 20
@@ -123,14 +126,14 @@ def score_clicks(sample: Sample, models: Mapping[str, Segmenter]) -> Iterator[Sc
             yield name, f"IoU after click {n_clicks}", mean(ious[n_clicks - 1] for ious in curves)
 
 
-def score_propagation(video: Video, graph: VideoGraph) -> Iterator[Score]:
+def score_propagation(video: Video, source: VideoSource) -> Iterator[Score]:
     """Yield the mean J and F of the objects of the first mask, in each later annotated frame."""
     first, *later = sorted(video.masks)
     given = video.read_labels(first)
     objects = np.setdiff1d(given, 0)
     results = {
         "copying": copy(video, first, given),
-        FLOW_MODEL: graph.propagate({first: given}),
+        FLOW_MODEL: np.stack(list(source.propagate({first: given}, {}, no_progress))),
     }
     for idx in later:
         truth = video.read_labels(idx)
@@ -139,13 +142,13 @@ def score_propagation(video: Video, graph: VideoGraph) -> Iterator[Score]:
                 yield name, measure, mean(compare(masks[idx] == label, truth == label) for label in objects)
 
 
-def score_moving_objects(video: Video, graph: VideoGraph) -> Iterator[Score]:
+def score_moving_objects(video: Video, source: VideoSource) -> Iterator[Score]:
     """Yield J and F of all moving objects together, of the first one, and of a threshold on the motion."""
-    labels = graph.moving_objects()
+    labels = find_objects(source)
     foregrounds = {
         FLOW_MODEL: labels > 0,
         "first object": labels == 1,
-        "motion threshold": threshold_motion(graph._linked, MOTION_THRESHOLD),
+        "motion threshold": threshold_motion(source.connect(no_progress), MOTION_THRESHOLD),
     }
     for name, masks in foregrounds.items():
         for j, f in score_foreground(video, masks).values():
@@ -182,9 +185,9 @@ def score_video(
         scores += score_superpixels(sample, models, predecessors)
         scores += score_clicks(sample, models)
         scores.append(score_speed(sample))
-    graph = connect(FLOW_MODEL, video)
-    scores += score_propagation(video, graph)
-    scores += score_moving_objects(video, connect(FLOW_MODEL, video, frame_gap="auto"))
+    source = open_source(FLOW_MODEL, video)
+    scores += score_propagation(video, source)
+    scores += score_moving_objects(video, source)
     return average_frames(video.name, scores)
 
 

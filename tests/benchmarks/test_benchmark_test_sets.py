@@ -117,7 +117,7 @@ def test_the_moving_objects_are_evaluated_as_one_foreground(tmp_path):
         for label in (1, 2):
             save(255 * (labels == label), tmp_path / f"GroundTruth/disks/{label}/{idx:02}.png")
     (video,) = convert_videos.read_videos("segtrack", tmp_path)
-    scores = benchmark.score_moving_objects(video, benchmark.connect("fast_flow", video))
+    scores = benchmark.score_moving_objects(video, benchmark.open_source("fast_flow", video))
     j = {method: score for method, measure, score in scores if measure == "J without a mask"}
     assert j == pytest.approx({"fast_flow": 1, "first object": 0.5, "motion threshold": 1}, abs=0.1)
 
