@@ -4,12 +4,16 @@ from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+
+import numpy as np
+from PIL import Image
 
 from demo.clicks import BACKGROUND, Click, Marks, Screen, Stroke, View, add_click
 from demo.commands import build_command, locate_for_command
 from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
+from demo.drawing import as_segmented, draw_clicks, draw_objects, resize_view
 from demo.layout import DEPTH, FLOW, RGB, Widgets
 from demo.notices import hide_uploads, reject_videos, reword_for_page
 from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
@@ -20,10 +24,6 @@ from lib.files.images import read_image_shape
 from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
-
-if TYPE_CHECKING:
-    import numpy as np
-    from PIL import Image
 
 Values = dict[Any, Any]  # The values of widgets by widget, as Gradio passes them in and out.
 EXPECTED_ERRORS = InputError, MemoryError, RuntimeError  # PyTorch reports a lack of memory as RuntimeError.
@@ -249,13 +249,9 @@ class Page:
 
 
 def present(
-    regions: Any, objects: "np.ndarray | None", marks: Marks, output: Output, image_name: str, folder: Path
+    regions: Any, objects: np.ndarray | None, marks: Marks, output: Output, image_name: str, folder: Path
 ) -> tuple[Path, Path]:
     """Write the visualization and the download. Both show the objects if there are any, else superpixels."""
-    import numpy as np
-
-    from demo.drawing import as_segmented, draw_objects, resize_view
-
     view = marks.zoom or View(0, 0, *regions.labels.shape)
     scaled = as_segmented(regions)
     if objects is None:
@@ -271,11 +267,9 @@ def present(
 
 
 def save_picture(
-    shown: "Image.Image", clicks: Sequence[Click], view: View, folder: Path, frame: int | None = None
+    shown: Image.Image, clicks: Sequence[Click], view: View, folder: Path, frame: int | None = None
 ) -> Path:
     """Write a visualization with its clicks. It is named after its view and its frame."""
-    from demo.drawing import draw_clicks
-
     draw_clicks(shown, clicks, view)
     numbers = view if frame is None else (*view, frame)
     picture = folder / f"{'_'.join(map(str, numbers))}.jpg"

@@ -12,12 +12,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
+from PIL import Image
+
 from demo.connection import follow_pages
 from demo.layout import STYLE, Widgets
 from demo.listeners import connect_widgets
 from demo.video_page import VideoPage
 from demo.videos import MAX_FRAME_MEGAPIXELS, open_within_limits
 from demo.visitor import Visitors
+from lib.files import tiff
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
 from lib.runtime.signals import Stop, stop_flag
@@ -77,10 +80,6 @@ def restrict_to_own_files(app: Any) -> Any:
 
 def serve(args: Namespace) -> NoReturn:
     """Serve the page until a signal stops the program."""
-    from PIL import Image
-
-    from lib.files import tiff
-
     logging.getLogger("httpx").setLevel(logging.WARNING)  # Gradio tests its own server with it.
     Image.MAX_IMAGE_PIXELS = int(args.max_megapixels * 5e5)  # Pillow rejects images of twice this size.
     tiff.max_pixels = args.max_megapixels * 1e6

@@ -8,10 +8,12 @@ from pathlib import Path
 from demo.annotated_video import AnnotatedVideo, CancelledError, Report
 from demo.clicks import MODES, Marks, Screen, View
 from demo.commands import build_video_command
+from demo.drawing import draw_objects
 from demo.layout import FLOW
 from demo.page import EXPECTED_ERRORS, Page, Values, read_field, save_picture
 from demo.settings import Settings
 from demo.visitor import Edit, Visitor
+from lib.files.images import read_image
 from lib.runtime.errors import count_text
 
 _WAITING = "Waiting to start <progress></progress>"
@@ -217,9 +219,6 @@ class VideoPage(Page):
     def _draw_frame(
         self, visitor: Visitor, video: AnnotatedVideo, marks: Marks, frame: int, settings: Settings
     ) -> Path:
-        from demo.drawing import draw_objects
-        from lib.files.images import read_image
-
         view = marks.zoom or View(0, 0, *video.shape)
         objects = video.labels(marks, frame) - 1
         regions = self.segment.find(settings)

@@ -1,15 +1,11 @@
 """The limits on the videos that the demo page opens, and their frames."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from lib.files.videos import count_packets, open_video
+from PIL import Image
+
+from lib.files.videos import Video, count_packets, open_video
 from lib.runtime.errors import InputError, missing_path, size_text
-
-if TYPE_CHECKING:
-    from lib.files.videos import Video
 
 MAX_FRAMES = 3000  # At 720p, they take about 1 GB of memory, and their graph up to 5 GB of disk space.
 MAX_FRAME_MEGAPIXELS = 2.1  # Full HD
@@ -46,8 +42,6 @@ def open_within_limits(path: Path, max_megapixels: float) -> Video:
 
 def write_frames(video: Video, folder: Path) -> list[Path]:
     """Write the frames to a new folder, because a video file can only be read in order."""
-    from PIL import Image
-
     folder.mkdir()
     files = [folder / f"{idx:05}.jpg" for idx in range(len(video))]
     for file, image_rgb in zip(files, video.read(), strict=True):
