@@ -1,9 +1,9 @@
-"""Measure the time and the peak memory of each feature, as a command and in Python, on two sizes of input.
+"""Measure the time and the peak memory of each feature through each interface, on two sizes of input.
 
 All inputs are made from the first frames of one video, which are resized. Their depth and their labels are
 stand-ins that are computed from the colors. Each task runs in a new process, so it includes the start, which
-the first two rows measure alone. Wall times need an idle machine. Set OMP_NUM_THREADS=1 to measure one core.
-This needs Linux.
+the first rows measure alone. Wall times need an idle machine. Set OMP_NUM_THREADS=1 to measure one core.
+This needs Linux, and the web demo needs Chromium and Playwright.
 """
 
 import os
@@ -22,6 +22,7 @@ from PIL import Image, ImageFilter
 from lib import cli
 from lib.cli.types import positive_int
 from lib.files.videos import open_video
+from lib.outputs.video_writing import encode_video
 from lib.runtime.errors import RunError
 
 EXAMPLES = ("%(prog)s clip.mp4",)
@@ -32,18 +33,20 @@ COMMANDS = {
     "image": "segment.py frames/00000.jpg --out out.png",
     "folder": "segment.py frames --out out",
     "RGB-D": "segment.py frames --extra depth --out out",
-    "video": "segment.py --video frames --out out.mp4",
-    "flow": "segment.py --video frames --flow --out out.mp4",
-    "tracking": "segment.py --video frames --flow --temporal --out out.mp4",
-    "supervoxels": "segment.py --video frames --flow --supervoxels 200 --out out.mp4",
-    "moving objects": "propagate_masks.py frames --moving_objects",
-    "propagation": "propagate_masks.py frames --labels labels/00000.png",
+    "video": "segment.py clip.mp4 --out out.mp4",
+    "flow": "segment.py clip.mp4 --flow --out out.mp4",
+    "tracking": "segment.py clip.mp4 --flow --temporal --out out.mp4",
+    "supervoxels": "segment.py clip.mp4 --flow --supervoxels 200 --out out.mp4",
+    "moving objects": "propagate_masks.py clip.mp4 --moving_objects",
+    "propagation": "propagate_masks.py clip.mp4 --labels labels/00000.png",
+    "classification": "classify_superpixels.py frames --data_root frames --labels labels",
     "evaluation": "eval_base_model.py --data_root frames --labels labels --nspix 200 --nworkers 0",
     "training step": "train_base_model.py --data_root frames --labels labels --train_iter 1 --nworkers 0",
 }
 PRELUDE = """
 from glob import glob
 import numpy as np
+import torch
 from PIL import Image
 from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation, VideoGraph
 load = Segmenter.from_checkpoint
@@ -60,14 +63,21 @@ PROGRAMS = {
     "for each, *around in zip(frames, [None, *frames], [*frames[1:], None]):\n"
     "    flow(each, 200, neighbors=around)",
     "tracking": "tracker = Tracker(load('fast_flow'), 200)\nfor each in read('frames'): tracker(each)",
-    "supervoxels": "VideoGraph(load('fast_flow'), 'frames').supervoxels(200)",
-    "moving objects": "work = VideoAnnotation(load('fast_flow'), 'frames')\n"
+    "supervoxels": "VideoGraph(load('fast_flow'), 'clip.mp4').supervoxels(200)",
+    "moving objects": "work = VideoAnnotation(load('fast_flow'), 'clip.mp4')\n"
     "work.add_moving_objects()\nwork.save('out')",
-    "propagation": "work = VideoAnnotation(load('fast_flow'), 'frames')\n"
+    "propagation": "work = VideoAnnotation(load('fast_flow'), 'clip.mp4')\n"
     "work.add_mask(0, next(read('labels')) > 0, 1)\nwork.save('out')",
     "ten clicks": "selector = load()(image, 200).selector()\n"
     "for point in np.linspace(0.1, 0.9, 10)[:, None] * image.shape[:2]: selector.add(point.astype(int))",
+    "evaluation": "from ssn_superpixels.lib.metrics import score_label_maps\nrgb = load()\n"
+    "for each, truth in zip(read('frames'), read('labels')):\n"
+    "    score_label_maps([rgb(each, 200).labels], each, [truth], ['asa', 'boundary_recall'])",
+    "training step": "images = torch.tensor(image).movedim(-1, 0)[None] / 255\n"
+    "assignment = SuperpixelLayer.from_checkpoint()(images, 200).assignment\n"
+    "(assignment.reconstruct(images) - images).square().mean().backward()",
 }
+VISITS = "start", "moving objects", "propagation", "ten clicks"  # of demo_visit.py
 
 
 class Result(NamedTuple):
@@ -79,7 +89,7 @@ class Result(NamedTuple):
 
 
 def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path) -> None:
-    """Write the folders `frames`, `depth` and `labels`."""
+    """Write the folders `frames`, `depth` and `labels`, and the frames as `clip.mp4`."""
     for name in ("frames", "depth", "labels"):
         (root / name).mkdir()
     for idx, image_rgb in enumerate(frames):
@@ -88,6 +98,10 @@ def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path
         image.save(root / "frames" / f"{idx:05}.jpg", quality=95)
         Image.fromarray(20 * gray.astype(np.uint16) + 500).save(root / "depth" / f"{idx:05}.png")
         Image.fromarray(np.uint8(gray > np.quantile(gray, 0.8))).save(root / "labels" / f"{idx:05}.png")
+    clip = open_video(root / "frames")
+    with encode_video(root / "clip.mp4", size[::-1], clip) as append:
+        for image_rgb in clip.read():
+            append(image_rgb)
 
 
 def measure(arguments: Sequence[str], inputs: Path) -> Result:
@@ -113,7 +127,7 @@ def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result
     prog = "python -m benchmarks.benchmark_speed"
     parser = cli.Parser(__doc__, usage="VIDEO [options]", examples=EXAMPLES, prog=prog)
     parser.add_argument("video", type=Path, metavar="VIDEO", help="read this video file or folder of frames")
-    parser.add_argument("--n_frames", type=positive_int, default=12, help="use this many frames")
+    parser.add_argument("--n_frames", type=positive_int, default=24, help="use this many frames")
     names = list(COMMANDS | PROGRAMS)
     parser.add_argument("--tasks", nargs="+", choices=names, metavar="TASK", help=f"run only some of {names}")
     args = parser.parse_args(argv)
@@ -122,6 +136,7 @@ def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result
         for name, line in COMMANDS.items()
     }
     tasks |= {(name, "Python"): ["-c", PRELUDE + program] for name, program in PROGRAMS.items()}
+    tasks |= {(name, "web demo"): ["-m", "benchmarks.demo_visit", "clip.mp4", name] for name in VISITS}
     frames, results = list(islice(open_video(args.video).read(), args.n_frames)), {}
     print("task,interface,size,seconds,processor_seconds,gigabytes")
     for size, pixels in SIZES.items():
