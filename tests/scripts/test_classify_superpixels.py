@@ -4,6 +4,7 @@ import csv
 import json
 import logging
 import re
+import shutil
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -22,7 +23,7 @@ from helpers import import_rasterio, write_geotiff
 from lib.checkpoints.weights import read_checkpoint, shipped_weights
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
-from lib.inference.classification import fitting
+from lib.inference.classification import features, fitting
 from lib.inference.classification.classes import find_classes
 from lib.outputs.annotations import objects_to_coco, objects_to_labelme
 from lib.runtime.errors import InputError, RunError
@@ -328,6 +329,25 @@ def test_a_class_that_superpixels_cannot_represent_is_reported(caplog):
     assert "count of class 1 on the same images: 4 predicted, 4 annotated, F1 1.000" in caplog.text
     assert re.findall(r"class (\d) wins almost no superpixel", caplog.text) == ["3"]
     assert re.findall(r"class (\d): .* use areas instead of counts", caplog.text) == ["3"]
+
+
+def test_threads_and_kept_superpixels_change_no_result(monkeypatch):
+    """The annotated images are classified in place with two threads, and as copies with one."""
+    for seed in range(3):
+        annotate(seed)
+    images = sorted(Path("annotated").glob("*.tif"))
+    for image in images:
+        shutil.copy(image, "others")
+    monkeypatch.setattr(features, "count_threads", lambda *_: 1)
+    classify()
+    segment = Mock(wraps=features.segment_with_maps)
+    monkeypatch.setattr(features, "segment_with_maps", segment)
+    monkeypatch.setattr(features, "count_threads", lambda *_: 2)
+    options = "--data_root=annotated", "--weights=none", "--spixel_size=8", "--out_dir=again"
+    classify_superpixels.main([*map(str, images), *options])
+    assert segment.call_count == 3
+    for name in ("classes.csv", "objects.csv", *(f"masks/{image.stem}.png" for image in images)):
+        assert Path("again", name).read_bytes() == Path("classes", name).read_bytes()
 
 
 def test_the_ground_truth_is_never_overwritten():

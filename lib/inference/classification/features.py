@@ -2,8 +2,10 @@
 
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+import pickle
+import zlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,6 +28,7 @@ from lib.runtime.errors import InputError
 from lib.runtime.memory import check_memory
 from lib.runtime.notices import log_once, working_on
 from lib.runtime.signals import stop_flag
+from lib.runtime.threads import Mapper, count_threads, worker_threads
 from lib.segmenter import Segmenter, segment_with_maps
 from lib.superpixels import Superpixels
 
@@ -33,12 +36,14 @@ logger = logging.getLogger(__name__)
 
 # Peak memory per pixel of the image, per pixel after downsampling, and per superpixel
 _IMAGE_BYTES, _DOWNSAMPLED_BYTES, _SPIXEL_BYTES = 60, 300, 12_000
+_RELATIVE_MEMORY = 3  # of an image in progress, compared with one that is only segmented
 
 
 class DescribedImage(NamedTuple):
     """The superpixels of the valid pixels of an image, with what classifying and measuring need."""
 
-    regions: Superpixels
+    image_rgb: np.ndarray  # (H, W, 3), uint8
+    labels: np.ndarray  # (H, W)
     features: np.ndarray  # (S, F)
     boundaries: np.ndarray  # (H, W), uint8: probability of a boundary, times 255
     bands: Mapping[int, np.ndarray]  # see `read_bands`
@@ -52,6 +57,8 @@ class FeatureReader:
     segmenter: Segmenter
     spixel_size: float
     reader: ImageReader
+    repeated: Collection[Path] = ()  # the real paths of annotated images that will also be classified
+    _kept: dict[Path, bytes] = field(default_factory=dict)  # their superpixels and features, compressed
     _first: tuple[Path, str] | None = None  # the first image, and its bands in words
     _factors: dict[Path, float] = field(default_factory=dict)  # to the common scale, unless that is 1
 
@@ -77,6 +84,11 @@ class FeatureReader:
                 separate = [file for file in files if file not in own and is_image(file)]
                 self._factors |= find_factors(separate, DEFAULT_READER, advice)
 
+    def open_threads(self, files: Sequence[Path]) -> AbstractContextManager[Mapper]:
+        """Return `worker_threads` for as many of these images as fit into memory at once."""
+        n_pixels = _RELATIVE_MEMORY * max(map(count_pixels, files))
+        return worker_threads(min(count_threads(self.segmenter.device, n_pixels), len(files)))
+
     def __call__(self, file: Path, extra: Any = None) -> DescribedImage:
         with stop_flag.raises_at_once(), working_on(file):
             inputs = read_inputs(Sources(file, self.reader, extra=extra))
@@ -100,12 +112,24 @@ class FeatureReader:
                 ]
                 extras = list(zip(np.moveaxis(picture.extra, 2, 0), factors, strict=False))
             self._check_bands(file, len(stored), len(extras))
-            regions, learned, boundaries = self.segment(picture)
             channels = [*((each, 1) for each in np.moveaxis(picture.rgb, 2, 0)), *stored, *extras]
-            measures = regions.mean_of, regions.std_of
-            statistics = [scale * measure(each) for each, scale in channels for measure in measures]
-            features = np.column_stack([*learned, *statistics])
-            return DescribedImage(regions, features, boundaries, bands, inputs.inside is not None)
+            labels, features, boundaries = self._describe(file.resolve(), picture, channels)
+            has_nodata = inputs.inside is not None
+            return DescribedImage(picture.original_rgb, labels, features, boundaries, bands, has_nodata)
+
+    def _describe(
+        self, file: Path, picture: Picture, channels: Sequence[tuple[np.ndarray, float]]
+    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the labels, the features and the boundary map, given channels (H, W) with their scales."""
+        if file in self._kept:
+            return pickle.loads(zlib.decompress(self._kept[file]))
+        regions, learned, boundaries = self.segment(picture)
+        measures = regions.mean_of, regions.std_of
+        statistics = [scale * measure(each) for each, scale in channels for measure in measures]
+        described = regions.labels, np.column_stack([*learned, *statistics]), boundaries
+        if file in self.repeated:
+            self._kept[file] = zlib.compress(pickle.dumps(described), level=1)
+        return described
 
     def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
         """Return superpixels, the mean (S,) of each learned feature, and the boundary map (H, W)."""

@@ -12,7 +12,7 @@ from skimage.segmentation import find_boundaries
 from tqdm import tqdm
 
 from lib.inference.classification.classes import Classes, Truth
-from lib.inference.classification.features import FeatureReader
+from lib.inference.classification.features import DescribedImage, FeatureReader
 from lib.inference.classification.forest import (
     count_classes,
     count_confusions,
@@ -87,18 +87,22 @@ def fit_classifier(
 
 def read_examples(reader: FeatureReader, classes: Classes) -> list[ClassExample]:
     """Segment and describe the annotated images."""
-    dataset, n_classes, examples = classes.dataset, len(classes.names), []
-    for idx in tqdm(range(len(dataset)), "annotated", unit="image", disable=hides_progress()):
-        image = reader(dataset.image_files[idx], dataset.extras[idx] if dataset.extras else None)
-        labels, truth = image.regions.labels, classes.read(idx)
-        truth.classes[labels == OUTSIDE] = VOID
-        counts = count_classes(labels, truth.classes, n_classes)
-        sizes = (np.bincount(truth.objects[truth.classes == each]) for each in range(n_classes))
-        areas = [each[each > 0] for each in sizes]
-        is_sparse = _is_sparse(truth, labels != OUTSIDE, classes.foreground)
-        maps = zlib.compress(pickle.dumps((labels, image.boundaries, truth)), level=1)
-        examples.append(ClassExample(image.features, counts, areas, is_sparse, maps))
-    return examples
+    files, extras = classes.dataset.image_files, classes.dataset.extras
+    with reader.open_threads(files) as mapper:
+        images = mapper(lambda idx: reader(files[idx], extras[idx] if extras else None), range(len(files)))
+        watched = tqdm(images, "annotated", len(files), unit="image", disable=hides_progress())
+        return [_make_example(image, classes.read(idx), classes) for idx, image in enumerate(watched)]
+
+
+def _make_example(image: DescribedImage, truth: Truth, classes: Classes) -> ClassExample:
+    labels, n_classes = image.labels, len(classes.names)
+    truth.classes[labels == OUTSIDE] = VOID
+    counts = count_classes(labels, truth.classes, n_classes)
+    sizes = (np.bincount(truth.objects[truth.classes == each]) for each in range(n_classes))
+    areas = [each[each > 0] for each in sizes]
+    is_sparse = _is_sparse(truth, labels != OUTSIDE, classes.foreground)
+    maps = zlib.compress(pickle.dumps((labels, image.boundaries, truth)), level=1)
+    return ClassExample(image.features, counts, areas, is_sparse, maps)
 
 
 def report_classes(classes: Classes, examples: Sequence[ClassExample]) -> None:

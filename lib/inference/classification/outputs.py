@@ -80,19 +80,28 @@ def classify_images(
     """
     root = os.path.commonpath([job.image.absolute().parent for job in jobs])
     of_classes, of_objects, n_specks = {}, {}, np.zeros(len(classes.names), int)
-    with replace_together(list_outputs(jobs, out_dir)) as stage:
-        for job in tqdm(jobs, "classifying", unit="image", disable=hides_progress()):
-            try:
-                image = reader(job.image, job.extra)
-                prediction = _predict(classifier, classes, image)
-                tables = _measure(prediction, classes, image, job.image, reader.reader)
-                _write_files(prediction, classes, image, job, out_dir, model_name, reader.reader, stage)
-                name = Path(os.path.relpath(job.image, root)).as_posix()
-                of_classes[name], of_objects[name] = tables
-                n_specks += prediction.n_specks
-                del image, prediction  # The next image needs their memory.
-            except InputError as error:
-                logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+
+    def classify(job: ImageJob) -> tuple[Table, Table, list[int]] | None:
+        try:
+            image = reader(job.image, job.extra)
+            prediction = _predict(classifier, classes, image)
+            tables = _measure(prediction, classes, image, job.image, reader.reader)
+            _write_files(prediction, classes, image, job, out_dir, model_name, reader.reader, stage)
+        except InputError as error:
+            logger.error("%s", error if str(job.image) in str(error) else f"{job.image}: {error}")
+            return None
+        return *tables, prediction.n_specks
+
+    files = [job.image for job in jobs]
+    with replace_together(list_outputs(jobs, out_dir)) as stage, reader.open_threads(files) as mapper:
+        watched = tqdm(
+            mapper(classify, jobs), "classifying", len(jobs), unit="image", disable=hides_progress()
+        )
+        for result, file in zip(watched, files, strict=True):
+            if result is not None:
+                name = Path(os.path.relpath(file, root)).as_posix()
+                of_classes[name], of_objects[name], own_specks = result
+                n_specks += own_specks
         n_failed = len(jobs) - len(of_classes)
         if n_failed and (out_dir / "classes.csv").exists():
             raise RunError(f"{n_failed} of the images failed, so the earlier results in {out_dir} are kept")
@@ -116,7 +125,7 @@ def classify_images(
 
 def _predict(classifier: Classifier, classes: Classes, image: DescribedImage) -> Prediction:
     predicted = classifier.forest.predict(image.features)
-    indices = np.append(predicted, OUTSIDE).astype(np.int32)[image.regions.labels]
+    indices = np.append(predicted, OUTSIDE).astype(np.int32)[image.labels]
     result = Prediction(indices, np.full_like(indices, OUTSIDE), [], [], [])
     for idx, name in enumerate(classes.names):
         rule = classifier.rules.get(idx, CountingRule())
@@ -168,7 +177,7 @@ def _write_files(
 ) -> None:
     """Write the files of an image. A map is a PNG file unless it needs the features of TIFF."""
     indices, objects, names, *_ = prediction
-    numbers, image_rgb = np.arange(len(classes.names)), image.regions.image_rgb
+    numbers, image_rgb = np.arange(len(classes.names)), image.image_rgb
     colors = np.rint(label_colors(numbers)).astype(int).tolist()
     palette = dict(zip(classes.values, colors, strict=True)) | {BACKGROUND: [0, 0, 0]}
     tinted = np.where(np.isin(indices, classes.foreground), indices, OUTSIDE)
