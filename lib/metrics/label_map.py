@@ -6,6 +6,8 @@ from functools import cached_property
 import numpy as np
 from scipy.ndimage import distance_transform_edt
 
+from lib.datasets.base import renumber
+from lib.pipeline.regions.connectivity import label_of_regions
 from lib.runtime.defaults import VOID as VOID
 
 
@@ -27,12 +29,11 @@ class LabelMap:
         if labels.ndim != 2 or labels.size == 0 or not np.issubdtype(labels.dtype, np.integer):
             found = f"{labels.dtype} of {labels.shape}"
             raise ValueError(f"a label map must be non-empty integers of shape (H, W), got {found}")
-        numbers, flat, sizes = np.unique(labels, return_inverse=True, return_counts=True)
-        if numbers[0] < (VOID if with_void else 0):
-            raise ValueError(f"a label map must not be negative, got {numbers[0]}")
-        n_void = int(numbers[0] == VOID)
-        self.numbers, self.sizes = numbers[n_void:], sizes[n_void:]
-        self.labels: np.ndarray = flat.reshape(labels.shape) - n_void  # flat before NumPy 2
+        if labels.min() < (VOID if with_void else 0):
+            raise ValueError(f"a label map must not be negative, got {labels.min()}")
+        self.labels = renumber(labels.astype(np.int64, copy=False))
+        self.numbers = label_of_regions(self.labels, labels)
+        self.sizes = np.bincount(self.labels.ravel() - VOID)[1:]
         self.image_rgb = image_rgb
         is_scored = self.labels != VOID
         right = (self.labels[:, :-1] != self.labels[:, 1:]) & is_scored[:, :-1] & is_scored[:, 1:]
