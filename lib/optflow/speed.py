@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from tqdm import tqdm
 
-from lib.files.videos import Video
+from lib.files.videos import Video, select_frames
 from lib.optflow.estimation import NEEDS_OPENCV, QUICK, estimate_direction
 from lib.optflow.settings import FlowSettings
 from lib.optflow.shot_changes import is_shot_change
@@ -45,6 +45,7 @@ _MOVING_CAMERA_SPEED, _MOVING_CAMERA_GAP = 0.5, 2
 # costs more than the gap gains, so two thirds of the frames must then keep both neighbors.
 _MIN_GAPS_PER_SHOT = 6
 _MAX_MISSED = 2 / 3  # If the flow misses an object in more of the samples, the measured speeds are too low.
+_BLOCK_FRAMES = 100  # of `LocalGaps`; at 720p, measuring them takes about two seconds
 
 
 class Speeds(NamedTuple):
@@ -75,6 +76,22 @@ class SpeedSurvey:
                 "objects mostly move less than %g pixels per frame; --frame_gap auto may separate them better"
             )
             log_once(logger, "slow motion", text, _MAX_SPEED, level=logging.INFO)
+
+
+class LocalGaps:
+    """The gap of each frame. A click must not wait for a long video, so only its block is measured."""
+
+    def __init__(self, video: Video, settings: FlowSettings) -> None:
+        self._video, self._settings, self._gaps = video, settings, dict[int, int]()
+
+    def __getitem__(self, idx: int) -> int:
+        if not self._settings.chooses_gap:
+            return self._settings.frame_gap
+        if idx not in self._gaps:
+            first = idx - idx % _BLOCK_FRAMES
+            block = select_frames(self._video, first, first + _BLOCK_FRAMES - 1)
+            self._gaps.update(enumerate(choose_frame_gaps(block, self._settings).chosen_gaps, first))
+        return self._gaps[idx]
 
 
 def choose_frame_gaps(video: Video, settings: FlowSettings) -> FlowSettings:

@@ -19,7 +19,7 @@ from lib.optflow import window
 from lib.optflow.estimation import estimate_direction
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import flows_of_images
-from lib.optflow.speed import choose_frame_gaps, measure_speeds
+from lib.optflow.speed import LocalGaps, choose_frame_gaps, measure_speeds
 from lib.runtime.errors import InputError
 from lib.runtime.threads import worker_threads
 from lib.segmenter import Segmenter
@@ -250,6 +250,15 @@ def test_the_chosen_gap_follows_the_speed_of_the_objects_and_of_the_camera(motio
 @pytest.mark.parametrize(("speed", "gap"), [(0.3, 5), (2.3, 1)])
 def test_a_short_shot_gets_a_gap_only_for_slow_objects(speed, gap):
     assert choose_gaps(film(8, speed)[0]) == 8 * [gap]
+
+
+def test_the_gap_for_a_click_comes_from_the_block_of_its_frame(monkeypatch, caplog):
+    monkeypatch.setattr("lib.optflow.speed._BLOCK_FRAMES", 8)
+    video = accept_video([*film(8, 6)[0], *film(8, 0.3)[0]], None)
+    gaps = LocalGaps(video, SETTINGS._replace(chooses_gap=True, single_shot=True))
+    assert (gaps[9], gaps[15]) == (5, 5)
+    assert caplog.text.count("chose a frame gap") == caplog.text.count("for frames 8 to 15") == 1
+    assert gaps[7] == 1
 
 
 def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):

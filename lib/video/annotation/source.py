@@ -8,7 +8,7 @@ import numpy as np
 
 from lib.files.videos import Video, select_frames
 from lib.optflow.settings import FrameGap
-from lib.optflow.speed import choose_frame_gaps
+from lib.optflow.speed import LocalGaps
 from lib.optflow.window import MAX_COPIES, FrameWindow
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.runtime.defaults import DEFAULT_FRAME_STEP, VOID
@@ -23,8 +23,6 @@ from lib.video.propagation.propagator import Propagator, load_propagator
 from lib.video.regions import StageProgress
 from lib.video.sampling import FrameSampler
 from lib.video.tracking import check_segmenter
-
-_N_SURVEYED = 500  # frames whose speed is measured at once for a click, which must not wait for a long video
 
 
 class VideoSource:
@@ -48,7 +46,7 @@ class VideoSource:
         self.segmenter, self.video, self._propagator = segmenter, video, propagator or load_propagator()
         self._flow = default_flow(segmenter, frame_gap)._replace(single_shot=single_shot)
         self._sampler = FrameSampler(segmenter, video, self._flow, self._propagator, reduce, frame_step)
-        self._gaps: dict[int, int] = {}  # for `segment`
+        self._gaps = LocalGaps(video, self._flow)  # for `segment`
         self._latest: tuple[tuple[int, int], Superpixels] | None = None
 
     def connect(self, progress: StageProgress, keyframes: Collection[int] = ()) -> MaskGraph:
@@ -98,7 +96,7 @@ class VideoSource:
     def segment(self, idx: int, n_spixels: int) -> Superpixels:
         """Return the superpixels of a frame. They need only the frames around it, and not the graph."""
         if self._latest is None or self._latest[0] != (idx, n_spixels):
-            gap = self._choose_gap(idx)
+            gap = self._gaps[idx]
             reach = gap + MAX_COPIES if self._flow.is_model_input else 0
             first, value_range = max(0, idx - reach), self.video.value_range
             images = list(select_frames(self.video, first, idx + reach).read_raw())
@@ -111,12 +109,3 @@ class VideoSource:
                 inputs = replace(inputs, flow=window.read(idx - first))
             self._latest = (idx, n_spixels), self.segmenter(inputs, n_spixels)
         return self._latest[1]
-
-    def _choose_gap(self, idx: int) -> int:
-        if not self._flow.chooses_gap:
-            return self._flow.frame_gap
-        if idx not in self._gaps:
-            first = idx - idx % _N_SURVEYED
-            block = select_frames(self.video, first, first + _N_SURVEYED - 1)
-            self._gaps.update(enumerate(choose_frame_gaps(block, self._flow).chosen_gaps, first))
-        return self._gaps[idx]
