@@ -9,7 +9,6 @@ edges between the images of the mosaic do not count. This needs Linux, rasterio,
 
 import math
 import multiprocessing
-import resource
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -102,7 +101,10 @@ def time_run(method: Method, image: Path, labels: Path, n_workers: int) -> tuple
     import_rasterio()
     start = time.perf_counter()
     method(image, labels, n_workers)
-    return time.perf_counter() - start, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
+    seconds = time.perf_counter() - start
+    # `getrusage` would also count the peak of the parent process.
+    kibibytes = Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]
+    return seconds, int(kibibytes) * 1024 / 1e9
 
 
 def measure_seams(path: Path, periods: tuple[int, ...]) -> float:

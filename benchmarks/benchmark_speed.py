@@ -10,7 +10,6 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
@@ -78,6 +77,15 @@ PROGRAMS = {
     "(assignment.reconstruct(images) - images).square().mean().backward()",
 }
 VISITS = "start", "moving objects", "propagation", "ten clicks"  # of demo_visit.py
+# On Linux, a process inherits the peak memory of its parent, so this small one starts and measures each task.
+LAUNCHER = """
+import resource, subprocess, sys, time
+start = time.perf_counter()
+status = subprocess.call(sys.argv[1:], stdout=sys.stderr)
+usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+print(time.perf_counter() - start, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e9)
+sys.exit(status)
+"""
 
 
 class Result(NamedTuple):
@@ -106,20 +114,15 @@ def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path
 
 def measure(arguments: Sequence[str], inputs: Path) -> Result:
     """Run Python in a new folder that links to the inputs."""
-    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
+    command = [sys.executable, "-c", LAUNCHER, sys.executable, *arguments]
+    environment = os.environ | {"PYTHONPATH": str(cli.REPO_ROOT)}
+    with tempfile.TemporaryDirectory() as folder:
         for each in inputs.iterdir():
             Path(folder, each.name).symlink_to(each)
-        environment, start = os.environ | {"PYTHONPATH": str(cli.REPO_ROOT)}, time.perf_counter()
-        process = subprocess.Popen(
-            [sys.executable, *arguments], cwd=folder, env=environment, stdout=log, stderr=log
-        )
-        _, process.returncode, usage = os.wait4(process.pid, 0)
-        if process.returncode:
-            log.seek(0)
-            raise RunError(f"{' '.join(arguments)} failed: {log.read()}")
-        return Result(
-            time.perf_counter() - start, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e9
-        )
+        process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    if process.returncode:
+        raise RunError(f"{' '.join(arguments)} failed: {process.stderr}")
+    return Result(*map(float, process.stdout.split()))
 
 
 def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result]:

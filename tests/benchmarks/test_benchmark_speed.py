@@ -22,3 +22,9 @@ def test_a_task_is_measured_through_both_interfaces(tmp_path, monkeypatch):
 def test_a_task_that_fails_gets_no_time(tmp_path):
     with pytest.raises(RunError, match="no such input"):
         benchmark_speed.measure(["-c", "raise SystemExit('no such' + ' input')"], tmp_path)
+
+
+def test_the_memory_of_the_benchmark_does_not_count(tmp_path):
+    """This process has imported PyTorch, so it takes several times as much as the task."""
+    result = benchmark_speed.measure(["-c", "b'x' * 50_000_000"], tmp_path)
+    assert 0.05 < result.gigabytes < 0.1
