@@ -25,6 +25,6 @@ def test_a_task_that_fails_gets_no_time(tmp_path):
 
 
 def test_the_memory_of_the_benchmark_does_not_count(tmp_path):
-    """This process has imported PyTorch, so it takes several times as much as the task."""
+    """The test has imported PyTorch, so its process takes several times as much as the task."""
     result = benchmark_speed.measure(["-c", "b'x' * 50_000_000"], tmp_path)
     assert 0.05 < result.gigabytes < 0.1
