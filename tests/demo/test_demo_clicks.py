@@ -198,15 +198,15 @@ class Objects:
         return self.edited.labels - 1
 
 
-CLICKS = st.builds(
-    Click,
+# `st.builds` would also draw the optional fields, such as a stroke of any length.
+CLICKS = st.tuples(
     st.integers(64, 191),
     st.integers(64, 191),
     st.sampled_from([CUT_OUT, NOT_THIS]),
     st.sampled_from("ab"),
     st.sampled_from([PORTRAIT, View(64, 64, 128, 128)]),
     st.just(SETTINGS),
-)
+).map(lambda fields: Click(*fields))
 
 
 @pytest.mark.slow
