@@ -124,7 +124,7 @@ def test_scratch_fails_before_its_first_step_without_the_backbone(tmp_path, monk
 
 
 WITHOUT_CHECKPOINTS = f"""
-import eval_base_model, lib, train_base_model
+import eval_base_model, train_base_model
 from lib import cli
 from lib.networks.detector import ContourNetwork
 
@@ -133,7 +133,7 @@ def main():
         train_base_model.main([*"{SHORT} --recipe scratch --resume auto --train_iter".split(), n_steps])
     eval_base_model.main("--bsds_root BSR --base_model_weights log/best_model.pth --nworkers 0".split())
 
-start_contour_network = ContourNetwork
+train_base_model.start_contour_network = ContourNetwork  # needs no download
 cli.run(main)
 """
 
