@@ -11,6 +11,7 @@ import zipfile
 import zlib
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 from PIL import ExifTags, Image
@@ -31,6 +32,7 @@ _GUESSED_HEX = "Guessed"  # in version 1.23
 # A writer puts this text anywhere in its file, and `seal` replaces the zeros.
 BLANK_SEAL = f"{SOFTWARE} seal 00000000"
 _SEAL = re.compile(BLANK_SEAL.replace("00000000", "([0-9a-f]{8})").encode())
+_BLOCK_BYTES = 2**20  # are read at once for a checksum, because a file in tiles may exceed the memory
 
 _REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
@@ -126,24 +128,37 @@ def seal(file: Path) -> None:
         return
     with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as content:
         if (start := content.find(BLANK_SEAL.encode())) >= 0:
-            opened.seek(start + len(BLANK_SEAL) - 8)
-            opened.write(b"%08x" % zlib.crc32(content))
+            checksum = _checksum_file(opened, start)
+            opened.seek(start + len(BLANK_SEAL) - len(checksum))
+            opened.write(checksum)
 
 
 def check_seal(file: Path) -> bool | None:
     """Return whether a file is unchanged since it was sealed, or None if it has no seal."""
     if seal_file_of(file).exists():
         return seal_file_of(file).read_bytes() == b"%08x" % zlib.crc32(file.read_bytes())
-    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY) as content:
+    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as content:
         if (found := _SEAL.search(content)) is None:
             return None
-        checksum, content[found.start(1) : found.end(1)] = found[1], b"00000000"
-        return checksum == b"%08x" % zlib.crc32(content)
+        return found[1] == _checksum_file(opened, found.start())
 
 
 def seal_file_of(table: Path) -> Path:
     """Return the hidden file with the checksum of a table."""
     return table.with_name(f".{table.name}.seal")
+
+
+def _checksum_file(opened: BinaryIO, seal_start: int) -> bytes:
+    """Return the checksum that a file has with a blank seal."""
+    checksum = 0
+    opened.seek(0)
+    while block := opened.read(min(_BLOCK_BYTES, seal_start - opened.tell())):
+        checksum = zlib.crc32(block, checksum)
+    checksum = zlib.crc32(BLANK_SEAL.encode(), checksum)
+    opened.seek(seal_start + len(BLANK_SEAL))
+    while block := opened.read(_BLOCK_BYTES):
+        checksum = zlib.crc32(block, checksum)
+    return b"%08x" % checksum
 
 
 def _checksum(image: Image.Image) -> str:
