@@ -93,6 +93,7 @@ class Request(NamedTuple):
     with_features: bool = False
     with_soft_assignment: bool = False
     features_dir: Path | None = None
+    with_context: bool = False  # True runs the detector for `PixelMaps.context`, even if a head replaces it
 
 
 class Area(NamedTuple):
@@ -140,7 +141,8 @@ class Plan(NamedTuple):
     n_guided_fine: int  # the same if extra channels guide the image
     min_cell_area: int
 
-    # The boundary detector
+    # The boundary detector and the head
+    with_head: bool
     with_contours: bool  # True if the boundary map is used
     detector_factor: int  # downsamples its input further, unless a fusion network takes its features
     n_detector_stages: int | None  # see `ContourNetwork.detect`; a fusion network needs all of them
@@ -151,6 +153,11 @@ class Plan(NamedTuple):
     thin_width: float
     doubles_labels: bool  # If False, labels are upsampled with a joint bilateral filter.
     uses_ward: bool = False  # see `merge_cost`
+
+    @property
+    def runs_detector(self) -> bool:
+        """True if an output of the boundary detector is used, other than by a fusion network."""
+        return self.with_contours and (not self.with_head or self.request.with_context)
 
     def fine_grid(self, *, is_guided: bool) -> tuple[int, float]:
         """Return the number of cells that the clustering starts from, and the width of a fine superpixel."""
@@ -224,6 +231,7 @@ class Planner:
             n_fine=n_fine,
             n_guided_fine=n_guided_fine,
             min_cell_area=_MIN_CELL_AREA if is_merged else 1,
+            with_head=self.model.with_head,
             with_contours=is_merged and self.model.contours is not None and is_wide and contour_weight > 0,
             # At full resolution, the detector would add half to the time, and gain only about 0.001 ASA.
             detector_factor=usual_factor if options.reduce == 1 else 1,

@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from lib.networks.inputs import InputScales, Window, model_input, rgb_to_lab
 from lib.networks.layers import N_BASE_CHANNELS, append_features, without_position
 from lib.pipeline.encoding.descriptors import Cues
 from lib.pipeline.encoding.guidance import Guidance, describe_channels
+from lib.pipeline.encoding.head_maps import predict_in_tiles, resize_for_head
 from lib.pipeline.encoding.strips import WHOLE_PIXELS, Strip, split_for_detector, split_for_features
 from lib.pipeline.plan import Plan
 from lib.pipeline.preprocessing.image import Picture, as_batch
@@ -29,6 +30,7 @@ from model import SuperpixelModel
 
 Context = Sequence[tuple[Tensor, float]]  # features (1, C, h / stride, w / stride), and their stride
 _Maps = Sequence[np.ndarray | None]  # an optional map (h, w, C) of each image in a batch
+_Append = Callable[[Tensor, slice], Tensor]  # appends further features to those of some rows
 
 
 class Described(NamedTuple):
@@ -48,7 +50,7 @@ class PixelMaps(NamedTuple):
     small: Picture  # that part, downsampled by `factor`
     plan: Plan  # the settings for this image
     features: Tensor  # (1, C, h, w), float32, on the device of the model: what is clustered
-    contours: np.ndarray | None = None  # (h, w), float32: boundary map, if the model has a detector
+    contours: np.ndarray | None = None  # (h, w), float32: boundary map, of the detector or of the head
     extra_contours: np.ndarray | None = None  # (h, w), float32: boundary map of the extra channels
     merge_features: np.ndarray | None = None  # (h, w, K), float32: count only in the cost of a merge
     steps: np.ndarray | None = None  # (h, w, C), float32: strength of the steps of each extra channel
@@ -96,22 +98,54 @@ class Encoder:
         """Run each network once on a group of `describe`. The features of a single image may be `given`."""
         with network_inference():
             given = None if given is None else fit_given_features(given, group[0], plan)
-            is_fused = self.model.is_adapted or group[0].guidance.descriptors is not None
             guides = [each.guidance.features() for each in group]
-            if is_fused:  # The guides follow the embedding.
-                batch = self._encode(group, plan, self._compute_features(group, plan), guides=guides)
-                return batch if given is None else [batch[0]._replace(features=given)]
-            features = self._compute_features(group, plan, guides) if given is None else given
-            if plan.with_contours:
-                return self._encode(group, plan, features, factor=plan.detector_factor)
+            head = self._run_head(group, plan) if plan.with_head else None
+
+            def append(features: Tensor, rows: slice) -> Tensor:
+                embedding = None if head is None else head[:, :-1, rows]
+                return append_features(features, self._load_rows(guides, rows), embedding)
+
+            batch = self._run_model(group, plan, given, append)
+            if head is None or not plan.with_contours:
+                return batch
+            return [
+                self._replace_contours(*each) for each in zip(group, batch, head[:, -1].cpu(), strict=True)
+            ]
+
+    def _run_model(
+        self, group: Sequence[Described], plan: Plan, given: Tensor | None, append: _Append
+    ) -> list[PixelMaps]:
+        """Run all networks but the head."""
+        if self.model.is_adapted or group[0].guidance.descriptors is not None:
+            batch = self._encode(group, plan, self._compute_features(group, plan), append=append)
+            return batch if given is None else [batch[0]._replace(features=given)]
+        features = self._compute_features(group, plan, append) if given is None else given
+        if plan.runs_detector:
+            return self._encode(group, plan, features, factor=plan.detector_factor)
         return [collect_maps(*each, None, plan) for each in zip(group, features.split(1), strict=True)]
+
+    def _run_head(self, group: Sequence[Described], plan: Plan) -> Tensor:
+        """Return the weighted embedding of the head, followed by its boundary map, (B, C, h, w)."""
+        assert self.model.head is not None
+        bfloat16 = torch.autocast(self.device.type, dtype=torch.bfloat16, enabled=self.with_bfloat16)
+        with self.stopwatch.stage("network", on_device=True), network_inference(self.device), bfloat16:
+            images = [resize_for_head(each.picture.array, plan.factor) for each in group]
+            return predict_in_tiles(self.model.head, images, self.device)
+
+    def _replace_contours(self, image: Described, maps: PixelMaps, contours: Tensor) -> PixelMaps:
+        """Use the boundary map of the head. An adapted network completes it like that of the detector."""
+        if self.model.is_adapted and image.guidance.descriptors is None:
+            contours = self.model.adapt_contours(contours, torch.from_numpy(maps.predicted_boundaries))
+        return maps._replace(contours=contours.numpy().copy())
 
     def _guide(self, picture: Picture, small: Picture, factor: int) -> Guidance:
         """Describe the extra channels, except those that a second feature network takes as they are."""
         return describe_channels(picture, small, factor, self.model.pipeline, self.model.inputs, self.weight)
 
-    def _compute_features(self, group: Sequence[Described], plan: Plan, guides: _Maps = ()) -> Tensor:
-        """Return `pixel_features` of the model, followed by the training-free `guides`, (B, C, h, w).
+    def _compute_features(
+        self, group: Sequence[Described], plan: Plan, append: _Append | None = None
+    ) -> Tensor:
+        """Return `pixel_features` of the model, (B, C, h, w), with any features that `append` adds.
 
         The feature networks need more memory per pixel than the others, so they run first, on smaller strips.
         """
@@ -119,7 +153,7 @@ class Encoder:
         extra = [self._raw_channels(each, plan.factor) for each in smalls]
         for strip in split_for_features(smalls[0].shape, self.model):
             part = self._run_network(smalls, plan, extra, strip.with_context, weight=self.weight)
-            part = append_features(part, self._load_rows(guides, strip.with_context))
+            part = append_features(part) if append is None else append(part, strip.with_context)
             features = strip.write(part, features, plan.request.features_dir)
         return features
 
@@ -148,7 +182,12 @@ class Encoder:
             return self.model.pixel_features(channels, window, weight=weight)
 
     def _encode(
-        self, group: Sequence[Described], plan: Plan, features: Tensor, factor: int = 1, guides: _Maps = ()
+        self,
+        group: Sequence[Described],
+        plan: Plan,
+        features: Tensor,
+        factor: int = 1,
+        append: _Append | None = None,
     ) -> list[PixelMaps]:
         """Run `encode` of the model on strips, and return the maps of each image.
 
@@ -168,7 +207,8 @@ class Encoder:
                 boundary_maps = strip.write(stacked.cpu(), boundary_maps)
                 if part.embedding is not None:
                     embedding = strip.write(part.embedding, embedding)
-                    guided = append_features(part.features, load(guides))
+                    assert append is not None
+                    guided = append(part.features, strip.with_context)
                     fused = strip.write(guided, fused, plan.request.features_dir)
         assert boundary_maps is not None
         if not boundary_maps[:, 1:].sum().isfinite():

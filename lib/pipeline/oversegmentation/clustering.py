@@ -105,7 +105,8 @@ class Clustering:
             parts=stack.find_parts(leaves),
         )
         _check_features(graph.means.min(), graph.means.max())
-        columns = Columns.from_counts(self.model.n_learned_features, len(features))
+        n_head = 0 if self.model.head is None else self.model.head.N_FEATURES
+        columns = Columns.from_counts(self.model.n_learned_features, len(features), n_head)
         graph.means[:, columns.position] *= plan.options.pos_scale_dist * plan.merge_pos_scale
         if maps.embedding is not None:
             embedding = average_regions(leaves, graph.sizes, maps.embedding[0], sample_step, graph.parts)

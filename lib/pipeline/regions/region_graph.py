@@ -45,14 +45,16 @@ class Columns(NamedTuple):
     position: slice = slice(18, 20)  # scaled row and column
     extra: slice = slice(20, 20)  # the embedding and the features of extra channels
     merge_only: slice = slice(20, 20)  # features that are not clustered, such as surface normals
+    head: slice = slice(20, 20)  # the weighted embedding of an accurate model
 
     @classmethod
-    def from_counts(cls, n_learned: int, n_pixel_features: int) -> "Columns":
-        """Return the columns for a number of learned features, and a total number of clustered features."""
+    def from_counts(cls, n_learned: int, n_pixel_features: int, n_head: int = 0) -> "Columns":
+        """Return the columns for the numbers of learned features, of all clustered ones, and of a head's."""
         color = slice(n_learned, n_learned + 3)
         position = slice(color.stop, color.stop + 2)
-        extra = slice(position.stop, n_pixel_features)
-        return cls(slice(0, n_learned), color, position, extra, slice(n_pixel_features, None))
+        extra = slice(position.stop, max(position.stop, n_pixel_features - n_head))
+        head = slice(extra.stop, n_pixel_features)
+        return cls(slice(0, n_learned), color, position, extra, slice(n_pixel_features, None), head)
 
 
 class RegionGraph(NamedTuple):
