@@ -12,6 +12,7 @@ from lib.networks.sam_head import SamHead
 from lib.pipeline.preprocessing.image import as_batch
 from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.device import allocate, to_device
+from lib.runtime.reuse import run_once
 
 # These lengths are in pixels of the outputs. The attention of the encoder is global, so its time and memory
 # grow with the square of the area. A tile is at most as large as the images on which SAM 2 was trained.
@@ -40,7 +41,7 @@ def predict_in_tiles(head: SamHead, images: Sequence[np.ndarray], device: torch.
     def predict(rows: slice, cols: slice) -> Tensor:
         window = np.s_[2 * rows.start : 2 * rows.stop, 2 * cols.start : 2 * cols.stop]
         tiles = to_device(as_batch(*(each[window] for each in images)), device)
-        return head.predict(tiles / 255 if tiles.dtype == torch.uint8 else tiles)
+        return run_once(head.predict, tiles / 255 if tiles.dtype == torch.uint8 else tiles)
 
     if max(height, width) <= _MAX_TILE_SIDE:
         return predict(slice(0, height), slice(0, width))
