@@ -197,7 +197,7 @@ def test_only_the_recipes_for_davis_recolor_and_enlarge_the_frames(options, is_v
     monkeypatch.setattr(crops.scenes, "draw_rehearsal", lambda _: None)  # This test concerns the real frames.
     monkeypatch.setattr(fusion_crops, "_pad", lambda *_: None)
     for number in range(40):
-        crops._make_example(number)
+        crops.make_example(number)
     colors = np.array([frame.mean(axis=(0, 1)) for frame in frames])
     assert (np.ptp(colors, axis=0).max() > 2) == is_varied
     assert (max(map(len, frames)) > 1.3 * SHAPE[0]) == is_varied

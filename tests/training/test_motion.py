@@ -214,5 +214,5 @@ def test_the_control_gets_the_middle_frames_of_the_flow_model(monkeypatch):
     for number in range(60):
         camouflage.reset_mock()
         for crops in streams:
-            crops._make_example(number)
+            crops.make_example(number)
         assert camouflage.call_count == (0 if np.array_equal(*shown[-2:]) else 1)
