@@ -26,7 +26,7 @@ SCRIPTS = (
     *("segment", "inference_base_model", "inference_optflow_composite_model", "classify_superpixels"),
     *("train_base_model", "train_optflow_composite_model", "train_contours", "choose_settings"),
     *("eval_base_model", "eval_optflow_composite_model", "estimate_optflow", "export_model", "demo_app"),
-    *("extract_frames", "propagate_masks", "train_propagation", "train_clicks"),
+    *("extract_frames", "propagate_masks", "train_propagation", "train_clicks", "train_head"),
 )
 
 _ROOT = Path(__file__).resolve().parents[2]

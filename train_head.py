@@ -1,0 +1,59 @@
+"""Train the head of the accurate models on the frozen image encoder of SAM 2.1, and add it to a checkpoint.
+
+The head is `SamHead` in lib/networks/sam_head.py, and its losses are in `HeadTask` in lib/training/tasks.py.
+"""
+
+import argparse
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from lib import cli
+from lib.checkpoints.weights import add_head, load_model
+from lib.cli.added_network import USAGE, add_options, check_options, train_and_add
+from lib.networks.sam_head import SamHead
+from lib.runtime.errors import InputError
+from lib.runtime.notices import RESULT
+
+RECIPE: dict[str, Any] = {
+    "crop_size": 192,
+    "batch_size": 8,
+    "learning_rate": 8e-3,
+    "warmup_share": 0.01,
+    "ema_decay": 0,
+    "max_grad_norm": 2.0,
+}
+
+EXAMPLES = (
+    "python %(prog)s --bsds_root BSR",
+    "python %(prog)s --weights fast_flow --init_weights accurate --train_iter 0",
+)
+
+
+def main(argv: Sequence[str] | None = None) -> Path:
+    """Train, and return the path of the checkpoint."""
+    args = build_parser().parse_args(argv)
+    check_options(args)
+    loaded = load_model(args.weights)
+    if not loaded.model.with_contours or loaded.model.pipeline.variant != "half_resolution":
+        text = f"--weights {args.weights} must work at half resolution and have a boundary detector"
+        raise InputError(f"{text}; use fast, for example")
+    start = load_model(args.init_weights).model.head if args.init_weights else None
+    if args.init_weights and start is None:
+        raise InputError(f"--init_weights {args.init_weights} has no head; use accurate, for example")
+    if args.train_iter == 0 and start is None:
+        raise InputError("--train_iter 0 copies a head, so it needs --init_weights, such as accurate")
+    out = train_and_add(args, "head", lambda: add_head(loaded, start or SamHead()), RECIPE)
+    logging.log(RESULT, "saved the model with its head to %s", out)
+    return out
+
+
+def build_parser() -> argparse.ArgumentParser:
+    parser = cli.Parser(__doc__, usage=USAGE, examples=EXAMPLES)
+    add_options(parser, "head", without_init="its weights are random", n_steps=8000, out_dir="log_head")
+    return parser
+
+
+if __name__ == "__main__":
+    cli.run(main)
