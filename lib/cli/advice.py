@@ -13,6 +13,7 @@ from typing import Any
 
 from lib.cli.entry_point import REPO_ROOT, runs_as_package
 from lib.datasets.base import FileDataset
+from lib.files.pairing.places import UNPACKED
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.notices import RESULT
 from lib.training.data import TrainingData
@@ -132,7 +133,7 @@ def _name_inputs(args: argparse.Namespace, data: TrainingData) -> list[Path | st
         return [REPO_ROOT / "demo/clip"]
     if not args.data_root:
         return [scored_set.image_files[0].parent]
-    if Path(args.data_root).is_file():  # The files of an archive have no path that outlasts this run.
+    if UNPACKED in str(scored_set.image_files[0]):  # These files have no path that outlasts this run.
         return ["UNPACKED_IMAGES"]
     if scored_set.has_video_folders:
         frame, labels = scored_set.image_files[0], scored_set.label_files[0]

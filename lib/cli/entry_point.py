@@ -150,6 +150,10 @@ class Parser(argparse.ArgumentParser):
             quiet.set()
         else:
             quiet.clear()
+        if getattr(parsed, "data_root", None):
+            from lib.cli.tables import take_table_options  # Inference does not wait for the datasets.
+
+            take_table_options(parsed)
         return parsed
 
     def add_to_help(self, name: str, text: str) -> None:

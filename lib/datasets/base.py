@@ -6,15 +6,13 @@ import logging
 import math
 import re
 from collections.abc import Collection, Sequence
-from functools import cached_property
-from itertools import chain, groupby, pairwise
+from itertools import chain, groupby
 from os.path import abspath, getsize
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 import torch
-from PIL import Image
 from torch import Tensor
 from torch.utils.data import Dataset
 
@@ -27,6 +25,7 @@ from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import scale_image, scale_like, show_image
 from lib.runtime.defaults import HOLD_OUT_EVERY, N_FLOW_CHANNELS, VOID
 from lib.runtime.errors import InputError
+from lib.runtime.notices import RESULT
 
 logger = logging.getLogger(__name__)
 
@@ -34,12 +33,6 @@ _MIN_HELD_OUT = 5  # With fewer images or videos, no gain can be significant.
 # The validation images are held out in about this many blocks of neighboring names. With more blocks, more
 # validation images would resemble an adjacent training image.
 _N_BLOCKS = 3
-# Neighbouring video frames differ by at most this fraction of the difference between distant images. It is
-# 0.1 to 0.4 for DAVIS, and 0.6 to 1.1 for BSDS500, NYUv2 and OSD.
-_MAX_FRAME_DIFFERENCE = 0.5
-# The edges of two frames of a still scene differ by less than the first number, of at most 2. Fundus
-# images of different eyes have 0.35 to 0.5, so up to the second number, the annotations must agree too.
-_STILL_EDGES, _SIMILAR_EDGES, _MAX_MOVED = 0.2, 0.7, 0.25
 
 
 class SegmentedImage(NamedTuple):
@@ -75,42 +68,13 @@ class FileDataset(Dataset[SegmentedImage]):
     # This holds the extra channels of each image, and is empty for an RGB dataset.
     extras: Sequence[FlowOfFrame | FlowOfImage | ChannelFiles] = ()
     reader = DEFAULT_READER
-    has_video_folders = False  # True if the user has stated that the images are frames of videos.
+    has_videos = False  # True if some images are frames of videos.
+    has_video_folders = False  # True if the user has stated that, by asking for their optical flow.
 
     @property
     def sequence_keys(self) -> Sequence[Any]:
-        """The numbered sequence to which each image belongs, which is a video if `has_videos` is True."""
-        return [_split_frame_number(file)[0] for file in self.image_files]
-
-    @property
-    def groups(self) -> Sequence[Any]:
-        """The sample of each image in a significance test: its numbered sequence, or its own index."""
-        sequences = self.sequence_keys
-        return sequences if len(set(sequences)) >= _MIN_HELD_OUT or self.has_videos else range(len(self))
-
-    @cached_property
-    def has_videos(self) -> bool:
-        """True if images with consecutive numbers look alike.
-
-        Names alone cannot tell the frames of a video from the numbered images of a class.
-        """
-        if self.has_video_folders:
-            return True
-        positions = sorted((_split_frame_number(file), idx) for idx, file in enumerate(self.image_files))
-        triples = [  # Each triple is an image, the next image of its sequence, and a distant image.
-            (idx, next_idx, positions[order_idx - len(positions) // 2][1])
-            for order_idx, ((position, idx), (next_position, next_idx)) in enumerate(pairwise(positions))
-            if position[0] == next_position[0]
-        ]
-        near, far, are_still = 0.0, 0.0, []
-        for triple in triples[:: len(triples) // 10 + 1]:
-            images = [self.read(self.image_files[idx], self.label_files[idx]) for idx in triple]
-            image, neighbor, distant = (
-                np.asarray(Image.fromarray(each.image_rgb).resize((8, 8)), np.float32) for each in images
-            )
-            near, far = near + np.abs(image - neighbor).sum(), far + np.abs(image - distant).sum()
-            are_still.append(_is_still(*images[:2]))
-        return bool(triples) and bool(near <= _MAX_FRAME_DIFFERENCE * far or np.mean(are_still) > 0.5)
+        """A key for the video of each image. An independent image has a key of its own."""
+        return range(len(self))
 
     @property
     def image_names(self) -> list[str]:
@@ -180,16 +144,17 @@ def hold_out(
     """
     if len(dataset) < 2:
         return dataset, dataset
+    before = set(before)
     held_out = [idx for idx, name in enumerate(dataset.image_names) if name in before]
     if before and not held_out:
         text = "the earlier validation images are missing; the run may already have trained on the new ones"
         logger.warning(text)
-    groups = dataset.groups  # This also caches `has_videos`, so the subsets inherit its value.
+    groups = dataset.sequence_keys
     videos = list(dict.fromkeys(groups))
     if not held_out:
         if not in_blocks and every != "auto":
             held_out = list(range(0, len(dataset), every))
-        elif 1 < len(videos) < len(dataset) and dataset.has_videos:
+        elif 1 < len(videos) < len(dataset):
             n_videos = count_held_out(len(videos), every)
             chosen = {videos[idx * len(videos) // n_videos] for idx in range(n_videos)}
             held_out = [idx for idx, video in enumerate(groups) if video in chosen]
@@ -226,20 +191,9 @@ def _find_blocks(image_files: Sequence[Path], every: int | Literal["auto"]) -> l
         images = list(sequence)
         for block in np.array_split(images, max(min(2, len(images)), math.ceil(len(images) / largest))):
             is_due = len(held_out) * distance <= block[0]
-            if is_due and block[0] - 1 not in held_out:
+            if is_due and held_out[-1:] != [block[0] - 1]:
                 held_out += block[: n_wanted - len(held_out)].tolist()
     return sorted(order[position] for position in held_out)
-
-
-def _is_still(*frames: SegmentedImage) -> bool:
-    """Return True if two images show one scene, in which almost nothing has moved."""
-    first, second = (each.annotations[0] > 0 for each in frames)
-    if first.shape != second.shape:
-        return False
-    small = (np.asarray(Image.fromarray(each.image_rgb).convert("F").resize((24, 24))) for each in frames)
-    edges, next_edges = (np.divide(slopes, np.abs(slopes).sum() + 1e-6) for slopes in map(np.gradient, small))
-    is_annotated_alike = np.sum(first != second) <= _MAX_MOVED * np.sum(first | second)
-    return bool(np.abs(edges - next_edges).sum() < (_SIMILAR_EDGES if is_annotated_alike else _STILL_EDGES))
 
 
 def _split_frame_number(file: Path) -> tuple[tuple[Path, str, str], int]:
@@ -249,11 +203,18 @@ def _split_frame_number(file: Path) -> tuple[tuple[Path, str, str], int]:
 
 
 def groups_of(dataset: Any) -> tuple[Sequence[Any], str]:
-    """Return `FileDataset.groups`, and the noun for them: "images", "videos" or "groups of images"."""
-    groups = dataset.groups if isinstance(dataset, FileDataset) else range(len(dataset))
-    if len(set(groups)) == len(groups):
-        return groups, "videos" if getattr(dataset, "has_video_folders", False) else "images"
-    return groups, "videos" if dataset.has_videos else "groups of images"
+    """Return the sample of each image in a significance test, and the noun for them: "images" or "videos"."""
+    if not isinstance(dataset, FileDataset):
+        return range(len(dataset)), "images"
+    return dataset.sequence_keys, "videos" if dataset.has_videos else "images"
+
+
+def explain_single_video(dataset: Any, title: str) -> None:
+    """Log why the scores of a dataset have no standard error, if its images are frames of one video."""
+    if len(dataset) > 1 and len(set(groups_of(dataset)[0])) == 1:
+        text = "%s: the scores have no standard error, because all %d images are frames of one video"
+        advice = "; if they are independent, list them without a video in a table of samples"
+        logger.log(RESULT, text + advice * (not dataset.benchmark), title, len(dataset))
 
 
 def fingerprint(dataset: Any) -> str:

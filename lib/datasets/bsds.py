@@ -31,7 +31,6 @@ class BSDSDataset(FileDataset):
     """
 
     benchmark = "BSDS500"
-    has_videos = False
 
     def __init__(self, bsds_root: Path, *splits: str) -> None:
         self.image_files, self.label_files = [], []
@@ -55,10 +54,6 @@ class BSDSDataset(FileDataset):
                 raise InputError(text, parameter="bsds_root")
             self.image_files += image_files
             self.label_files += [[file] for file in label_files]
-
-    @property
-    def groups(self) -> range:
-        return range(len(self))  # The images are numbered, but are not video frames.
 
     def read(self, image_file: Path, label_files: list[Path]) -> SegmentedImage:
         (label_file,) = label_files

@@ -35,6 +35,8 @@ class StackEntry:
 
     path: Path
     load: Callable[[], np.ndarray]
+    name: str | None = None  # of the array in the file
+    position: tuple[int, int] = 0, 1  # the index of the frame, and the number of frames that are read
 
     def read(self) -> np.ndarray:
         """Read the channels as `read_values` does."""
@@ -55,9 +57,20 @@ def open_stack(
     timestamps, which may leave frames without an entry. For `name`, see `read_array`. Raises `InputError` if
     the file has another number of entries.
     """
+    loaders = _open_entries(path, name, n_frames, every, video)
+    return [
+        None if load is None else StackEntry(path, load, name, (idx, len(loaders)))
+        for idx, load in enumerate(loaders)
+    ]
+
+
+def _open_entries(
+    path: Path, name: str | None, n_frames: int, every: int, video: Path | None
+) -> Sequence[partial[np.ndarray] | None]:
+    """Return a function that reads each entry of `open_stack`."""
     if is_tiff(path) and (indices := _select(read_timing(path)[0], n_frames, every, path)):
         maps = [frame.pixels for frame in read_frames(path, as_stored=True)]
-        return [StackEntry(path, partial(np.asanyarray, maps[idx])) for idx in indices]
+        return [partial(np.asanyarray, maps[idx]) for idx in indices]
     if not is_video(path) and path.suffix.lower() != ".gif":
         array = read_array(path, name) if path.suffix.lower() in ARRAY_SUFFIXES else read_values(path)
         # MATLAB files and the bands of an image have the frames last. A short last axis holds color channels.
@@ -66,7 +79,7 @@ def open_stack(
             is_frame_axis = np.sort(np.delete(array.shape, axis))[-2] > _MAX_COLOR_CHANNELS  # not the rows
             if is_frame_axis and (indices := _select(array.shape[axis], n_frames, every, path)):
                 frames = np.moveaxis(array, axis, 0)
-                return [StackEntry(path, partial(np.asanyarray, frames[idx])) for idx in indices]
+                return [partial(np.asanyarray, frames[idx]) for idx in indices]
         found = f"{path} is a single file with an array of shape {array.shape}"
         advice = f"stack them as ({n_frames}, H, W), or give a folder, or a name with {NAME}"
         raise InputError(f"{found}, but {n_frames} frames need one map each; {advice}", parameter="extra")
@@ -80,7 +93,7 @@ def open_stack(
         text = f"{path} has {len(stack)} frames, but the input has {n_frames}; it needs one for each frame"
         raise InputError(text, parameter="extra")
     decoder = _Decoder(stack)
-    return [None if idx is None else StackEntry(path, partial(decoder.read, idx)) for idx in selected]
+    return [None if idx is None else partial(decoder.read, idx) for idx in selected]
 
 
 def _pair_videos(video: Path, path: Path, stack: Video, every: int) -> Sequence[int | None]:

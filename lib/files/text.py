@@ -1,12 +1,35 @@
-"""Read text files and JSON files."""
+"""Read text files, JSON files and the cells of tables."""
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from lib.runtime.errors import InputError
+
+# A spreadsheet takes these names for a formula, a number, a date or a truth value.
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
+# R, Excel and databases write these for an empty cell.
+NO_VALUE = "NA", "N/A", "#N/A", "NaN", "nan", "NULL"
+_ESCAPED_BYTE = re.compile(r"\\u(dc[89a-f][0-9a-f])")  # of a file name that is not UTF-8
+
+
+def is_table(path: Path) -> bool:
+    """Return True for the path of a CSV file."""
+    return path.suffix.lower() in (".csv", ".tsv") and not path.is_dir()
+
+
+def unescape_cell(cell: str) -> str:
+    """Return the text of a cell, without the escapes of `lib.outputs.spreadsheets` and outer spaces."""
+    cell = cell.strip()
+    if cell.startswith("'") and (NOT_TEXT.fullmatch(cell[1:]) or cell[1:] in NO_VALUE):
+        cell = cell[1:]
+    elif cell in NO_VALUE:
+        return ""
+    return _ESCAPED_BYTE.sub(lambda code: chr(int(code[1], 16)), cell)
 
 
 def read_text(path: Path) -> str:

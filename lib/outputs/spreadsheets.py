@@ -2,15 +2,12 @@
 
 import csv
 import math
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-# A spreadsheet takes these names for a formula, a number, a date or a truth value.
-_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
-_NOT_TEXT = re.compile(rf"(?is)[=+\-@\t\r].*|(?=.*\d)([\d\s.,:/%$()e+-]|{_MONTH}|[ap]m)+|true|false")
+from lib.files.text import NOT_TEXT
 
 
 def is_empty(value: Any) -> bool:
@@ -32,7 +29,7 @@ def open_table(
         if is_empty(value):
             return ""
         is_name = isinstance(value, str) and not (is_for_programs and value.isdecimal())
-        return f"'{value}" if is_name and _NOT_TEXT.fullmatch(value) else value
+        return f"'{value}" if is_name and NOT_TEXT.fullmatch(value) else value
 
     encoding = "utf-8" if is_for_programs else "utf-8-sig"
     with path.open("w", encoding=encoding, errors="backslashreplace", newline="") as file:

@@ -17,7 +17,7 @@ class Sequences(FileDataset):
 
     def __init__(self, n_sequences, length, *, is_video, name=NAMES[0]):
         rng = np.random.default_rng(0)
-        self.images, self.sequence_of = {}, {}
+        self.images, self.sequence_of, self.has_videos = {}, {}, is_video
         for sequence in range(n_sequences):
             for number in range(length):
                 if number == 0 or not is_video:
@@ -31,6 +31,10 @@ class Sequences(FileDataset):
     def read(self, image_file, label_files):
         image_rgb = self.images[image_file]
         return SegmentedImage(image_file.stem, image_rgb, [image_rgb[..., 0] // 128])
+
+    @property
+    def sequence_keys(self):
+        return [self.sequence_of[file] if self.has_videos else file for file in self.image_files]
 
     def sequences(self):
         return {self.sequence_of[file] for file in self.image_files}
@@ -102,7 +106,7 @@ def test_false_positive_rate_on_videos():
     def score_checkpoint():
         scores = rng.normal(0, 0.003, 6)[videos] + rng.normal(0, 0.001, len(videos))
         rows = [{"image": idx, "asa": score} for idx, score in enumerate(scores)]
-        return score_groups(rows, "asa", held_out.groups)
+        return score_groups(rows, "asa", held_out.sequence_keys)
 
     n_significant = sum(measure_gain([score_checkpoint() for _ in range(4)]).is_shown for _ in range(n_runs))
     assert n_significant <= 0.03 * n_runs

@@ -19,7 +19,7 @@ def write(root, *names):
 
 def read_rows(folder):
     with (folder / "pictures/pairs.csv").open(encoding="utf-8-sig") as file:
-        return list(csv.reader(file))
+        return list(csv.reader(line.replace(f"{folder.parent.as_posix()}/data/", "") for line in file))
 
 
 def test_an_evaluation_lists_its_samples(tmp_path):
@@ -33,7 +33,7 @@ def test_an_evaluation_lists_its_samples(tmp_path):
 
 
 def test_names_stay_text_in_a_spreadsheet(tmp_path):
-    write(tmp_path, "=a/007/1.jpg", "masks/007/1.png", "depth/007/1.png")
-    dataset = FolderDataset(tmp_path, channels={"places": [str(tmp_path / "depth")]}, flow_paths=[])
-    write_pairs({"val": dataset}, tmp_path, are_splits=True)
-    assert read_rows(tmp_path)[1] == ["val", "'007", "'=a/007/1.jpg", "masks/007/1.png", "depth/007/1.png"]
+    write(tmp_path / "data", "a/007/1.jpg", "masks/007/1.png", "a/NA/2.jpg", "masks/NA/2.png")
+    write_pairs({"val": FolderDataset(tmp_path / "data", flow_paths=[])}, tmp_path / "out", are_splits=True)
+    assert [row[1] for row in read_rows(tmp_path / "out")[1:]] == ["'007", "'NA"]
+    assert FolderDataset(tmp_path / "out/pictures/pairs.csv").sequence_keys == ["007", "NA"]

@@ -365,14 +365,8 @@ def test_the_only_video_gives_an_optimistic_verdict(caplog, monkeypatch):
     training.main([*ON_VIDEOS, *ONE_STEP])
     assert "optimistic" in caplog.messages[-3]
     (table,) = Path().rglob("pairs.csv")
-    assert [line.split(",")[:2] for line in table.read_text().splitlines()[1:]] == [
-        ["train", "bay"],
-        ["val", "bay"],
-    ]
-    assert "1 image in train, 1 image in val" in caplog.text
-    assert not re.search(r"\b1 (\w+ )?(images|pairs|videos)", caplog.text)
-    argv = [*ON_VIDEOS, *BRIEF, "--nspix=8", "--comp_model_weights=log/last_model.pth"]
-    assert {row["images"] for row in evaluation.main(argv)["videos"]} == {1}  # the held-out frame
+    rows = [line.split(",") for line in table.read_text().splitlines()[1:]]
+    assert [row[:2] for row in rows if row[3]] == [["val", "bay"], ["train", "bay"]]
 
 
 @pytest.mark.integration

@@ -16,6 +16,7 @@ from lib.checkpoints.weights import read_checkpoint
 from lib.datasets.base import hold_out
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
+from lib.datasets.splits import find_scenes
 from lib.runtime.errors import InputError
 from lib.training.data import prepare_data
 from lib.training.run_folder import read_log
@@ -106,15 +107,44 @@ def test_a_run_that_stores_unseparated_sets_resumes_with_them():
     assert (len(data.train_set), data.is_disjoint, data.description["is_separated"]) == (8, False, False)
 
 
-def test_a_copied_frame_keeps_its_whole_video_out_of_training():
+def test_a_copied_frame_takes_no_other_frame_out_of_training():
     for name in ("bus", "car", "van"):
         write_video(name, 4)
     Path("val").mkdir()
     for suffix in ("jpg", "png"):
         shutil.copy(f"data/car_2.{suffix}", f"val/other.{suffix}")
     data = prepare_data(FolderDataset(Path("data")), {"val": FolderDataset(Path("val"))})
-    assert data.train_set.image_names == [f"{name}_{idx}" for name in ("bus", "van") for idx in range(4)]
+    frames = [f"{name}_{idx}" for name in ("bus", "car", "van") for idx in range(4)]
+    assert data.train_set.image_names == [name for name in frames if name != "car_2"]
     assert data.is_disjoint
+
+
+def test_a_black_frame_does_not_join_videos():
+    for split, name in (("train", "bus"), ("train", "van"), ("val", "car")):
+        write_video(name, 4, f"data/{split}/{{name}}/{{idx}}.jpg", f"data/{split}/{{name}}/{{idx}}.png")
+        write(f"data/{split}/{name}/0.jpg", np.zeros((32, 40, 3)))
+    data = prepare_splits()
+    assert data.train_set.image_names == [f"{name}/{idx}" for name in ("bus", "van") for idx in (1, 2, 3)]
+    assert len(set(find_scenes(FolderDataset(Path("data"))))) == 4  # The black frames are a scene.
+
+
+def test_a_copied_video_is_one_scene_with_its_original():
+    for name in ("bus", "van"):
+        write_video(name, 4, "data/{name}/{idx}.jpg", "data/{name}/{idx}.png")
+    shutil.copytree("data/bus", "data/coach")
+    scenes = find_scenes(FolderDataset(Path("data")))
+    assert (len(set(scenes[:8])), len(set(scenes))) == (1, 2)
+
+
+def test_a_resumed_run_keeps_its_split_although_the_rules_have_changed():
+    for split, name in (("train", "bus"), ("train", "van"), ("val", "car")):
+        write_video(name, 4, f"data/{split}/{{name}}/{{idx}}.jpg", f"data/{split}/{{name}}/{{idx}}.png")
+    train_set, val_set = (FolderDataset(Path("data", split)) for split in ("train", "val"))
+    stored = prepare_data(train_set.subset(range(4)), {"val": val_set}).description
+    stored |= {"image_names_sha256": prepare_splits().fingerprints}
+    torch.save({"weights": {"bias": torch.zeros(1)}, **stored}, "last_model.pth")
+    data = prepare_data(train_set, {"val": val_set}, resume=Path("last_model.pth"))
+    assert (data.train_set.image_names, len(data.scored_set)) == ([f"bus/{idx}" for idx in range(4)], 4)
 
 
 def spread_video(name, layout, splits=("train", "val"), *, is_renumbered=False):

@@ -57,6 +57,7 @@ class DrawnImage:
     fields: Mapping[Hashable, Mapping[str, Any]] | None = None  # the attributes of VIA, by identifier
     skipped: Sequence[Shape] = ()  # the points, lines, boxes and unknown shapes in the whole file
     numbers: Mapping[Hashable, Any] | None = None  # the category IDs of COCO, by identifier
+    position: tuple[int, int] = 0, 1  # the index of this entry, and the number of entries in its file
 
     def describe(self, key: tuple[str, Hashable]) -> Shape:
         """Return the category and the attributes of an object."""
@@ -152,11 +153,14 @@ def _keep_usable_shapes(images: list[DrawnImage], text: str, *, is_truth: bool) 
     has_superpixels = re.search(f'[">]{SUPERPIXEL}["<]', text) is not None
     found: list[DrawnImage] = []
     skipped: list[Shape] = []
-    for image in images:
+    for idx, image in enumerate(images):
         shapes = [each for each in image.shapes if not (is_truth and each[0][0] == SUPERPIXEL)]
         skipped += [image.describe(key) for key, shape in shapes if not _has_area(shape)]
         shapes = [(key, shape) for key, shape in shapes if shape is not None]
-        found.append(replace(image, shapes=shapes, of_superpixels=has_superpixels, skipped=skipped))
+        position = idx, len(images)
+        found.append(
+            replace(image, shapes=shapes, of_superpixels=has_superpixels, skipped=skipped, position=position)
+        )
     return found if any(image.shapes for image in found) else []
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from tqdm import tqdm
 
 from lib.datasets.constraints import find_corrections, find_frame_labels
-from lib.datasets.folder import without_placeholders
+from lib.datasets.discovery import without_placeholders
 from lib.files.atomic import own_folder, prepare_out_dir
 from lib.files.marks import KEYFRAME, PARTIAL, has_mark, read_guessed
 from lib.files.pairing.sequences import name_frames

@@ -12,7 +12,9 @@ from PIL import Image
 
 from lib.datasets.channels import find_channels, find_frame_channels
 from lib.datasets.constraints import find_known_in_frames
+from lib.datasets.discovery import discover_samples
 from lib.datasets.folder import FolderDataset
+from lib.datasets.samples import group_videos
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import flows_of_images
 from lib.runtime.errors import InputError
@@ -66,8 +68,9 @@ def find_pairs(names, task, given, *sources):
         else:
             files = [extra.files for extra in find_frame_channels(video, len(images), sources, every=every)]
     elif task == "groups":
-        videos = FolderDataset(Path(given), flow_paths=[]).videos.values()
-        images, files = zip(*((video.frames[0], video.frames[1:]) for video in videos), strict=True)
+        videos = group_videos(discover_samples(Path(given), flow_paths=[])[1]).values()
+        frames = [[frame.image for frame in video] for video in videos]
+        images, files = zip(*((each[0], each[1:]) for each in frames), strict=True)
     elif task == "extra":
         images = sorted(Path().glob(given))
         files = [extra.files for extra in find_channels(images, sources)]
