@@ -33,7 +33,7 @@ from lib.video.frames import map_until_stopped, of_one_size
 from lib.video.linking import oversegment_frame, plan_frame
 from lib.video.propagation.propagator import Propagator
 from lib.video.regions import FrameRegions, StageProgress, link_frames
-from lib.video.storage import FrameStore, LazyFrames, check_disk
+from lib.video.storage import FrameStore, Key, LazyFrames, check_disk
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class _Job(NamedTuple):
     position: int  # of the frame in `images`
     ends: tuple[int, int]  # positions of the nodes before and after it, or its own if it has none
     gap: int
-    known: int | None  # key of its regions, if they are stored
+    known: Key | None  # key of its regions, if they are stored
 
 
 class FrameSampler:
@@ -89,8 +89,8 @@ class FrameSampler:
             self._small = replace(self.video, read_raw=partial(_downsample, self.video, self._scale))
         self._store = FrameStore()
         self._survey: _Survey | None = None
-        self._keys: dict[int, int] = {}  # of the nodes in the store
-        self._inserted: dict[tuple[int, ...], dict[int, int]] = {}  # the same for two nodes with more between
+        self._keys: dict[int, Key] = {}  # of the nodes in the store
+        self._inserted: dict[tuple[int, ...], dict[int, Key]] = {}  # the same for two nodes with more between
 
     def connect(self, keyframes: Collection[int], progress: StageProgress) -> Sequence[FrameRegions]:
         """Return the regions of each frame of the video. The `keyframes` are nodes too."""
@@ -122,7 +122,7 @@ class FrameSampler:
                 entries.append((*own, lag, idx > survey.copies[node]))
         return LazyFrames(self._load, entries)
 
-    def _load(self, entry: tuple[int, int, int, int, bool]) -> FrameRegions:
+    def _load(self, entry: tuple[Key, Key, int, int, bool]) -> FrameRegions:
         key, forward_key, duration, lag, is_repeat = entry
         forward = self._store.load(forward_key).forward
         frame = replace(self._store.load(key), forward=forward, duration=duration)
@@ -164,7 +164,7 @@ class FrameSampler:
 
     def _build(
         self, chains: Sequence[Sequence[int]], stage: str, progress: StageProgress
-    ) -> Iterator[dict[int, int]]:
+    ) -> Iterator[dict[int, Key]]:
         """Oversegment and link ascending chains of nodes, and yield their keys in the store."""
         with worker_threads(self._count_threads()) as mapper:
             results = map_until_stopped(mapper, self._oversegment, self._list_jobs(chains))

@@ -1,20 +1,22 @@
 """Sequences of frames that are loaded when they are needed, so that a long video takes little memory."""
 
+import mmap
+import os
 import pickle
 import shutil
 import tempfile
 import weakref
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 from threading import Lock
-from typing import IO, Any
+from typing import IO, Any, NamedTuple, TypeAlias
 
 from lib.files.atomic import name_failed_write
 from lib.runtime.errors import InputError
 from lib.video.regions import FrameRegions
 
-_MAX_IN_MEMORY = 2**26  # bytes; a larger graph moves to a temporary file
+_MAX_IN_MEMORY = 2**26  # bytes; the rest of a larger graph is kept in a temporary file
 _N_CACHED = 16  # frames
 
 
@@ -33,20 +35,43 @@ class LazyFrames(Sequence[FrameRegions]):
         return self._load(self._keys[idx])
 
 
+class _Record(NamedTuple):
+    """The position of a frame in a temporary file."""
+
+    descriptor: int
+    offset: int
+    n_bytes: int
+
+
+Key: TypeAlias = bytes | _Record  # The first frames stay in memory, and are their own keys.
+
+
 class FrameStore:
-    """A temporary file of frames, which any thread may `load` by the keys that `add` returns."""
+    """Temporary storage for frames, which any thread or forked process may `load` by the keys of `add`.
+
+    A forked process shares the position in the file of its parent. It therefore appends to a file of its own,
+    and all reading is done by memory maps, which have no position.
+    """
 
     def __init__(self) -> None:
-        self._file, self._lock = tempfile.SpooledTemporaryFile(_MAX_IN_MEMORY), Lock()  # noqa: SIM115
-        self.load = lru_cache(_N_CACHED)(partial(_read, self._file, self._lock))
-        weakref.finalize(self, self._file.close)
+        self._files: dict[int, IO[bytes]] = {}  # by process ID
+        self._n_bytes, self._lock = 0, Lock()
+        self.load = lru_cache(_N_CACHED)(_read)
 
-    def add(self, frame: FrameRegions) -> int:
+    def add(self, frame: FrameRegions) -> Key:
         """Append a frame, and return its key."""
+        content = pickle.dumps(frame, pickle.HIGHEST_PROTOCOL)
         with self._lock, name_failed_write(Path(tempfile.gettempdir())):
-            offset = self._file.seek(0, 2)
-            pickle.dump(frame, self._file, pickle.HIGHEST_PROTOCOL)
-        return offset
+            self._n_bytes += len(content)
+            if self._n_bytes <= _MAX_IN_MEMORY:
+                return content
+            if (file := self._files.get(os.getpid())) is None:
+                file = self._files[os.getpid()] = tempfile.TemporaryFile()  # noqa: SIM115
+                weakref.finalize(self, file.close)
+            offset = file.seek(0, os.SEEK_END)
+            file.write(content)
+            file.flush()
+        return _Record(file.fileno(), offset, len(content))
 
 
 def check_disk(n_bytes: float, task: str, advice: str) -> None:
@@ -57,7 +82,10 @@ def check_disk(n_bytes: float, task: str, advice: str) -> None:
         raise InputError(f"{needed}; set TMPDIR to a folder on a larger disk, or {advice}")
 
 
-def _read(file: IO[bytes], lock: Lock, offset: int) -> FrameRegions:
-    with lock:
-        file.seek(offset)
-        return pickle.load(file)
+def _read(key: Key) -> FrameRegions:
+    if isinstance(key, bytes):
+        return pickle.loads(key)
+    skipped = key.offset % mmap.ALLOCATIONGRANULARITY  # A map must start at a multiple of it.
+    length, start = skipped + key.n_bytes, key.offset - skipped
+    with mmap.mmap(key.descriptor, length, access=mmap.ACCESS_READ, offset=start) as content:
+        return pickle.loads(content[skipped:])
