@@ -5,21 +5,18 @@ The search covers --pos_scale, --niter, --fine_factor and --merge_pos_scale of t
 
 import argparse
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from lib import cli
-from lib.checkpoints.weights import LoadedModel, load_model, read_checkpoint
+from lib.checkpoints.weights import LoadedModel, file_sha256, load_model
 from lib.cli.datasets import open_dataset, open_flow, take_split
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.provenance import warn_of_training_images
 from lib.datasets.splits import FOR_TUNING
 from lib.evaluation.settings_choice import ChosenSettings, choose_settings
 from lib.files.atomic import check_output_file
-from lib.files.protection import Output, check_outputs
+from lib.files.protection import Output, check_outputs, replace_together
 from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
@@ -40,7 +37,8 @@ def main(argv: Sequence[str] | None = None) -> ChosenSettings:
     if args.out.resolve() in SHIPPED_WEIGHTS.values():
         raise InputError(f"{args.out} is a pretrained model; name another file with --out")
     check_output_file("out", args.out, (".pth", ".safetensors"))
-    check_outputs([Output(args.out, "out", partial(is_tuned_copy, args.weights))], [args.weights])
+    output = Output(args.out, "out", args.overwrite, f"settings of {file_sha256(args.weights)}")
+    check_outputs([output], [args.weights])
     device = resolve_device(args.device)
     segmenter = Segmenter(loaded.model, loaded.scales, device=device, merging=loaded.merging)
     dataset: Any = open_dataset(args, sources[0], *splits[sources[0]])
@@ -52,18 +50,8 @@ def main(argv: Sequence[str] | None = None) -> ChosenSettings:
         open_flow(args, loaded.model, dataset)
     warn_of_training_images({args.weights.name: args.weights}, dataset, "validation data")
     figure = "mean_iou" if args.davis_root else "asa"
-    return choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out)
-
-
-def is_tuned_copy(weights: Path, file: Path) -> bool:
-    """Return True if a file holds the network of a checkpoint with tuned settings."""
-    try:
-        tuned, original = read_checkpoint(file), read_checkpoint(weights)
-    except InputError:
-        return False
-    ours, theirs = original["weights"], tuned["weights"]
-    is_copy = ours.keys() == theirs.keys() and all(torch.equal(ours[name], theirs[name]) for name in ours)
-    return is_copy and tuned.get("has_chosen_settings", file.suffix.lower() != ".pth")  # Exports lack it.
+    with replace_together([output]) as stage:
+        return choose_settings(segmenter, dataset, args.weights, figure=figure, out=args.out, stage=stage)
 
 
 def load_checked_model(args: argparse.Namespace) -> LoadedModel:
@@ -96,8 +84,9 @@ def build_parser() -> argparse.ArgumentParser:
         type=Path,
         required=True,
         metavar="FILE",
-        help="write the tuned checkpoint to this file, which must be new or an earlier result for --weights",
+        help="write the tuned checkpoint to this file; an earlier result for the same --weights is replaced",
     )
+    cli.add_shared(parser, "overwrite")
     data = parser.add_argument_group(
         "validation data (give exactly one source, which was not used for training)"
     )

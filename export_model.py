@@ -12,8 +12,8 @@ from lib import cli
 from lib.checkpoints.weights import load_model
 from lib.cli.types import weight_file
 from lib.datasets.provenance import inherit_training_data
-from lib.files.protection import Output, check_outputs, is_any_file
-from lib.outputs.export import export_model
+from lib.files.protection import Output, check_outputs
+from lib.outputs.export import EXPORT, export_model
 
 EXAMPLES = (
     "python %(prog)s --weights fast --out fast.onnx",
@@ -39,13 +39,15 @@ def build_parser() -> argparse.ArgumentParser:
         help="write this file: .onnx, .pt2 (torch.export), or .safetensors (weights and settings, which "
         "all scripts accept instead of .pth)",
     )
+    cli.add_shared(files, "overwrite")
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> tuple[int, int, float]:
     args = build_parser().parse_args(argv)
-    check_outputs([Output(args.out, "out", is_any_file)], [Path(args.weights)])
-    return export_model(load_model(args.weights), args.out, inherit_training_data([args.weights]))
+    check_outputs([Output(args.out, "out", args.overwrite, EXPORT)], [Path(args.weights)])
+    loaded, training_data = load_model(args.weights), inherit_training_data([args.weights])
+    return export_model(loaded, args.out, training_data, overwrite=args.overwrite)
 
 
 if __name__ == "__main__":

@@ -6,13 +6,16 @@ Examples:
 cells/annotated gets images such as 00.jpg with their instance masks 00.png. cells/others gets images alone.
 """
 
-import argparse
+import sys
 from pathlib import Path
 
 import numpy as np
-from PIL import Image
 from scipy.ndimage import gaussian_filter
 from skimage.draw import disk, ellipse
+
+if not __package__:  # It runs as a file, so Python does not look for modules in the repository.
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+from demo.generated import run, write_files
 
 N_IMAGES = {"annotated": 12, "others": 6}
 SHAPE = 264, 440
@@ -43,18 +46,16 @@ def draw_tissue(rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
     return (image + rng.normal(0, NOISE, image.shape)).clip(0, 255).astype(np.uint8), cells
 
 
-def main(folder: Path) -> None:
-    rng = np.random.default_rng(0)
+def main(folder: Path, *, overwrite: bool = False) -> None:
+    rng, files = np.random.default_rng(0), {}
     for name, n_images in N_IMAGES.items():
-        (folder / name).mkdir(parents=True, exist_ok=True)
         for idx in range(n_images):
             image, cells = draw_tissue(rng)
-            Image.fromarray(image).save(folder / name / f"{idx:02}.jpg", quality=95)
+            files[folder / name / f"{idx:02}.jpg"] = image
             if name == "annotated":
-                Image.fromarray(cells).save(folder / name / f"{idx:02}.png")
+                files[folder / name / f"{idx:02}.png"] = cells
+    write_files(files, "cells", overwrite=overwrite)
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("folder", type=Path, help="write the images to this folder")
-    main(parser.parse_args().folder)
+    run(main, __doc__, "images")

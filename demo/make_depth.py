@@ -7,13 +7,16 @@ scenes/train and scenes/test each get the folders `photos` (an image 00.jpg with
 `depth` (00.npy, in meters).
 """
 
-import argparse
+import sys
 from pathlib import Path
 
 import numpy as np
-from PIL import Image
 from skimage import data
 from skimage.transform import rescale
+
+if not __package__:  # It runs as a file, so Python does not look for modules in the repository.
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+from demo.generated import run, write_files
 
 N_IMAGES = {"train": 24, "test": 6}
 HEIGHT, WIDTH = 240, 320
@@ -44,22 +47,18 @@ def draw_scene(rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray, np.nda
     return photo, mask, depth + DEPTH_NOISE * rng.standard_normal(mask.shape)
 
 
-def main(folder: Path) -> None:
-    rng = np.random.default_rng(0)
+def main(folder: Path, *, overwrite: bool = False) -> None:
+    rng, files = np.random.default_rng(0), {}
     for split, n_images in N_IMAGES.items():
         photos, depths = folder / split / "photos", folder / split / "depth"
-        photos.mkdir(parents=True, exist_ok=True)
-        depths.mkdir(exist_ok=True)
         for idx in range(n_images):
             photo, mask, depth = draw_scene(rng)
-            Image.fromarray(photo).save(photos / f"{idx:02}.jpg", quality=92)
-            Image.fromarray(mask.astype(np.uint8)).save(photos / f"{idx:02}.png")
-            np.save(depths / f"{idx:02}.npy", depth.astype(np.float32))
+            files[photos / f"{idx:02}.jpg"] = photo
+            files[photos / f"{idx:02}.png"] = mask.astype(np.uint8)
+            files[depths / f"{idx:02}.npy"] = depth.astype(np.float32)
+    write_files(files, "scenes", quality=92, overwrite=overwrite)
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("folder", type=Path, help="write the scenes to this folder")
-    out_dir = parser.parse_args().folder
-    main(out_dir)
+    out_dir = run(main, __doc__, "scenes")
     print(f"{sum(N_IMAGES.values())} images with their masks and depth maps in {out_dir}")

@@ -7,14 +7,17 @@ fish/train, fish/val and fish/test get frames such as images/VIDEO/00001.jpg. Ea
 frames, and the middle one has an instance mask, masks/VIDEO/00001.png.
 """
 
-import argparse
+import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import numpy as np
-from PIL import Image
 from scipy import ndimage
 from skimage.data import gravel
+
+if not __package__:  # It runs as a file, so Python does not look for modules in the repository.
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+from demo.generated import run, write_files
 
 N_VIDEOS = {"train": 12, "val": 5, "test": 12}
 SHAPE = 320, 480
@@ -58,20 +61,17 @@ def draw_video(
         yield image.clip(0, 255).astype(np.uint8), mask
 
 
-def main(folder: Path) -> None:
-    rng = np.random.default_rng(0)
+def main(folder: Path, *, overwrite: bool = False) -> None:
+    rng, files = np.random.default_rng(0), {}
     for split, n_videos in N_VIDEOS.items():
         for number in range(n_videos):
             frames, masks = (folder / split / kind / f"{split}{number}" for kind in ("images", "masks"))
-            frames.mkdir(parents=True, exist_ok=True)
-            masks.mkdir(parents=True, exist_ok=True)
             for idx, (image, mask) in enumerate(draw_video(rng, (-1, 0, 1))):
-                Image.fromarray(image).save(frames / f"{idx:05}.jpg", quality=95)
+                files[frames / f"{idx:05}.jpg"] = image
                 if idx == 1:
-                    Image.fromarray(mask).save(masks / f"{idx:05}.png")
+                    files[masks / f"{idx:05}.png"] = mask
+    write_files(files, "fish", overwrite=overwrite)
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("folder", type=Path, help="write the videos to this folder")
-    main(parser.parse_args().folder)
+    run(main, __doc__, "videos")

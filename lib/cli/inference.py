@@ -72,7 +72,7 @@ def _rgb_color(text: str) -> tuple[int, ...]:
 _MAIN_OPTIONS = (
     *("nspix", "spixel_size", "levels", "out", "base_model_weights", "comp_model_weights", "extra"),
     *("extra_missing", "flow", "frame_gap", "value_range", "temporal", "supervoxels", "save_labels"),
-    *("every", "device"),
+    *("overwrite", "every", "device"),
 )
 _IMAGES = "segment these image files, folders (recursively) or patterns such as '*.jpg', or one video"
 
@@ -170,8 +170,7 @@ class _Inputs:
         **FLAG,
     )
     supervoxels = option(
-        "segment a whole video into exactly N supervoxels, which last longer than the tracks of --temporal; "
-        "this takes up to 4 MB of memory per 480p frame",
+        "segment a whole video into exactly N supervoxels, with up to 4 MB of memory per 480p frame",
         needs="video",
         unless={"fine_factor": [1]},
         type=positive_int,
@@ -195,7 +194,9 @@ class _Inputs:
 class _Outputs:
     """Files that are written in addition to the overlay, and its style."""
 
-    save_labels = option("write the label map as .npy, .png, .tif or .h5; videos and --levels need .h5")
+    save_labels = option(
+        "write the label map as .npy, .png, .tif or .h5; videos and --levels need .h5", metavar="PATH"
+    )
     save_features = option(
         "write position-invariant features of pixels and superpixels as .npz", of_images=True
     )
@@ -309,7 +310,9 @@ class InferenceParser(Parser):
         add_shared(inputs, "value_range", "bands")
         add_options(inputs, _Inputs)
         of_each = "For several images, give a folder or a name with {name} instead of a file."
-        add_options(self.add_argument_group("output files and overlay", of_each), _Outputs)
+        outputs = self.add_argument_group("output files and overlay", of_each)
+        add_options(outputs, _Outputs)
+        add_shared(outputs, "overwrite")
         spixels = self.add_argument_group("superpixels", FROM_WEIGHTS)
         add_shared(spixels, "pos_scale", *SPIXEL_OPTIONS)
         add_options(spixels, _Connectivity)

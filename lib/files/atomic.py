@@ -3,9 +3,12 @@
 import errno
 import logging
 import os
+import re
 import secrets
+import socket
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -21,6 +24,7 @@ logger = logging.getLogger(__name__)
 LOCK = ".lock"  # file in a folder; it exists while a run owns the folder
 
 _LEFT_AFTER = 86_400  # seconds without a write: the process of a temporary file has ended
+_HOST = f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"  # Machines may share a folder.
 
 
 @contextmanager
@@ -43,7 +47,7 @@ def write_beside(path: Path) -> Iterator[Path]:
     when the block ends, so a power cut after a renaming leaves the old file or the new one. A failed write,
     for example on a full disk, raises `RunError`.
     """
-    temporary = path.with_name(f".{secrets.token_hex(4)}.partial-{os.getpid()}{path.suffix}")
+    temporary = path.with_name(f".{secrets.token_hex(4)}.partial-{_HOST}-{os.getpid()}{path.suffix}")
     with name_failed_write(path), ExitStack() as on_failure:
         if path.is_dir():
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
@@ -84,7 +88,7 @@ def check_output_file(parameter: str, path: Path, suffixes: tuple[str, ...]) -> 
 
 
 def prepare_out_dir(out_dir: Path, *, parameter: str = "out_dir") -> None:
-    """Create a folder, and remove temporary files that killed processes left there a day ago or earlier.
+    """Create a folder, and remove the temporary files that killed processes left there.
 
     Raises `InputError` if it cannot be written to.
     """
@@ -94,10 +98,26 @@ def prepare_out_dir(out_dir: Path, *, parameter: str = "out_dir") -> None:
             pass
     except OSError as error:
         raise InputError(f"{out_dir} cannot be written to ({error.strerror})", parameter=parameter) from error
-    for path in out_dir.glob(".*.partial-*"):
+    remove_leftovers(out_dir)
+
+
+def remove_leftovers(folder: Path) -> None:
+    """Remove the temporary files of ended processes. Those of other machines are removed after a day."""
+    for path in folder.glob(".*.partial-*"):
         with suppress(OSError):  # another run has just removed it
-            if time.time() - path.stat().st_mtime > _LEFT_AFTER:
+            writer = re.search(rf"\.partial-{_HOST}-(\d+)", path.name)
+            if (writer and _has_ended(int(writer[1]))) or time.time() - path.stat().st_mtime > _LEFT_AFTER:
                 path.unlink()
+
+
+def _has_ended(pid: int) -> bool:
+    """Return True if no process has this ID. On Windows, the test would end the process."""
+    try:
+        if os.name == "posix":
+            os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    return False
 
 
 @contextmanager

@@ -1,22 +1,20 @@
-"""Mark the pictures and label maps that this program writes, so that they are not taken for photos or labels.
+"""Mark the images and label maps that this program writes, so that they are not taken for data.
 
-The mark of a label map names its pixels, and no longer fits once people have edited them: many programs keep
-it in the file. Other formats get a seal, which holds a checksum of all bytes.
+The mark of a label map holds a checksum of its pixels, because many editors keep the mark in the file.
 """
 
 import base64
-import mmap
 import re
-import zipfile
 import zlib
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
 
 import numpy as np
 from PIL import ExifTags, Image
 from PIL.PngImagePlugin import PngInfo
 from tifffile import TiffFile
+
+from lib.files.seals import SUPERPIXELS, is_sealed
 
 SOFTWARE = "ssn-superpixels"  # the mark: what wrote the file
 _MARK = re.compile(rf"{SOFTWARE}( [0-9a-f]{{8}})?".encode())
@@ -28,11 +26,6 @@ PARTIAL = "Partial"  # This text marks a keyframe of version 1.23 that lacks obj
 KEYFRAME = "Keyframe"  # This one marks any saved keyframe. Another text holds its guessed pixels.
 _GUESSED = "GuessedBits"
 _GUESSED_HEX = "Guessed"  # in version 1.23
-
-# A writer puts this text anywhere in its file, and `seal` replaces the zeros.
-BLANK_SEAL = f"{SOFTWARE} seal 00000000"
-_SEAL = re.compile(BLANK_SEAL.replace("00000000", "([0-9a-f]{8})").encode())
-_BLOCK_BYTES = 2**20  # are read at once for a checksum, because a file in tiles may exceed the memory
 
 _REACH = 1280  # bytes from either end of a file that hold a palette and the mark, unless GDAL has written it
 
@@ -52,6 +45,8 @@ def written_by(mark: str = SOFTWARE) -> Image.Exif:
 
 def read_mark(file: Path) -> str:
     """Return the mark in a file that this program wrote; the text is empty for others."""
+    if file.suffix.lower() == ".npy" and is_sealed(file, SUPERPIXELS):  # The format has no room for a text.
+        return mark_of(np.load(file))
     content = b""
     with suppress(OSError), file.open("rb", buffering=0) as opened:  # errors are reported when it is read
         content = opened.read(_REACH)
@@ -105,60 +100,6 @@ def has_mark(file: Path, kind: str) -> bool:
     with suppress(OSError, SyntaxError, ValueError, Image.DecompressionBombError), Image.open(file) as image:
         return kind in image.info and image.info[kind] == _checksum(image)
     return False
-
-
-def add_blank_seal(file: Path) -> None:
-    """Add the `BLANK_SEAL` to a finished ZIP, SVG or JSON file, where its readers ignore it."""
-    match file.suffix.lower():
-        case ".zip" | ".npz":
-            with zipfile.ZipFile(file, "a") as archive:
-                archive.comment = BLANK_SEAL.encode()
-        case ".svg":
-            file.write_bytes(file.read_bytes() + f"<!-- {BLANK_SEAL} -->\n".encode())
-        case _:
-            file.write_bytes(
-                file.read_bytes().removesuffix(b"}") + f', "software": "{BLANK_SEAL}"}}'.encode()
-            )
-
-
-def seal(file: Path) -> None:
-    """Fill in the `BLANK_SEAL` of a file, if it has one. The seal of a table is a second file."""
-    if file.suffix == ".csv":
-        seal_file_of(file).write_bytes(b"%08x" % zlib.crc32(file.read_bytes()))
-        return
-    with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        if (start := content.find(BLANK_SEAL.encode())) >= 0:
-            checksum = _checksum_file(opened, start)
-            opened.seek(start + len(BLANK_SEAL) - len(checksum))
-            opened.write(checksum)
-
-
-def check_seal(file: Path) -> bool | None:
-    """Return whether a file is unchanged since it was sealed, or None if it has no seal."""
-    if seal_file_of(file).exists():
-        return seal_file_of(file).read_bytes() == b"%08x" % zlib.crc32(file.read_bytes())
-    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        if (found := _SEAL.search(content)) is None:
-            return None
-        return found[1] == _checksum_file(opened, found.start())
-
-
-def seal_file_of(table: Path) -> Path:
-    """Return the hidden file with the checksum of a table."""
-    return table.with_name(f".{table.name}.seal")
-
-
-def _checksum_file(opened: BinaryIO, seal_start: int) -> bytes:
-    """Return the checksum that a file has with a blank seal."""
-    checksum = 0
-    opened.seek(0)
-    while block := opened.read(min(_BLOCK_BYTES, seal_start - opened.tell())):
-        checksum = zlib.crc32(block, checksum)
-    checksum = zlib.crc32(BLANK_SEAL.encode(), checksum)
-    opened.seek(seal_start + len(BLANK_SEAL))
-    while block := opened.read(_BLOCK_BYTES):
-        checksum = zlib.crc32(block, checksum)
-    return b"%08x" % checksum
 
 
 def _checksum(image: Image.Image) -> str:

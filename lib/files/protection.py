@@ -1,21 +1,20 @@
 """The rule that protects all outputs.
 
-A command replaces only its own unedited results. It never replaces an input, or a file that a person has made
-or edited. `check_outputs` enforces this before any work, and `replace_together` keeps the earlier results
-until all new ones are complete.
+A command replaces a file only if a checksum proves that it is its own unedited result, or if the user gives
+`overwrite`. It never replaces an input. `check_outputs` enforces this before any work, and `replace_together`
+checks again when all new files are complete.
 """
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
 from lib.files.atomic import name_failed_write, write_beside
-from lib.files.marks import seal, seal_file_of
-from lib.files.own_files import is_unedited
+from lib.files.seals import SUPERPIXELS, checksum, is_sealed, seal, seal_file_of
 from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
@@ -23,22 +22,26 @@ logger = logging.getLogger(__name__)
 Stage: TypeAlias = Callable[[Path], AbstractContextManager[Path]]  # yields a temporary file for an output
 
 
-def is_any_file(path: Path) -> bool:
-    """Serve as `Output.is_own` for a file that the user has named for an overlay or an export."""
-    return True
-
-
 class Output(NamedTuple):
     """A file that a command will write."""
 
     path: Path
     parameter: str  # with which the user chooses the path
-    is_own: Callable[[Path], bool] = is_unedited  # tells whether an existing file may be replaced
+    overwrite: bool = False
+    kind: str = (
+        SUPERPIXELS  # One command does not replace the results of another. It names a GeoPackage layer.
+    )
+    known: Container[int] = ()  # the checksums of files whose content is part of the new result
+    trusts_seal: bool = True  # False for manual work, which a rerun does not reproduce
 
     @property
     def is_protected(self) -> bool:
-        """True if writing the file would destroy something."""
-        return self.path.is_file() and self.path.stat().st_size > 0 and not self.is_own(self.path)
+        """True if writing the file would destroy something against the user's will."""
+        if self.overwrite or not self.path.is_file() or self.path.stat().st_size == 0:
+            return False
+        if self.trusts_seal and is_sealed(self.path, self.kind):
+            return False
+        return not self.known or checksum(self.path) not in self.known
 
 
 def check_outputs(outputs: Iterable[Output], inputs: Iterable[Path]) -> None:
@@ -58,7 +61,7 @@ def check_outputs(outputs: Iterable[Output], inputs: Iterable[Path]) -> None:
         users[resolve(path)] = "another output"
         if output.is_protected:
             text = f"{path} would be overwritten, but it is not an unedited result of this command"
-            raise InputError(f"{text}; move it away, or choose another {option}")
+            raise InputError(f"{text}; choose another {option}, or set `overwrite` to replace it")
 
 
 @contextmanager
@@ -68,27 +71,35 @@ def replace_together(outputs: Iterable[Output]) -> Iterator[Stage]:
     All files get their names when the block ends, and none if it raises. A file that somebody has edited
     in the meantime is kept, with a warning. A failed write raises `RunError`.
     """
-    staged: dict[Path, Path] = {}
+    by_path, staged = {each.path: each for each in outputs}, dict[Path, Path]()
+    copied: dict[Path, int | None] = {}  # A new GeoPackage holds the other layers as they were at this time.
 
     @contextmanager
     def stage(path: Path) -> Iterator[Path]:
         with write_beside(path) as temporary:
             path.parent.mkdir(parents=True, exist_ok=True)
+            if path.suffix.lower() == ".gpkg":  # Its writer seals the layer.
+                copied[path] = _modified(path)
             yield temporary
-            seal(temporary)
+            if path not in copied:
+                seal(temporary, by_path[path].kind)
         staged[path] = temporary
 
     try:
         yield stage
-        edited = [each.path for each in outputs if each.path in staged and each.is_protected]
-        for path in edited:
-            logger.warning("%s was edited during this run, and is kept", path)
-        for path in staged.keys() - edited:
+        for path, temporary in staged.items():
             with name_failed_write(path):
-                if seal_file_of(staged[path]).exists():
-                    seal_file_of(staged[path]).replace(seal_file_of(path))
-                staged[path].replace(path)
+                if by_path[path].is_protected or (path in copied and copied[path] != _modified(path)):
+                    logger.warning("%s was edited during this run, and is kept", path)
+                    continue
+                if seal_file_of(temporary).exists():
+                    seal_file_of(temporary).replace(seal_file_of(path))
+                temporary.replace(path)
     finally:
         for temporary in staged.values():
             temporary.unlink(missing_ok=True)
             seal_file_of(temporary).unlink(missing_ok=True)
+
+
+def _modified(path: Path) -> int | None:
+    return path.stat().st_mtime_ns if path.exists() else None

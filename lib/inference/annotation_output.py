@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from lib.files.atomic import locked
-from lib.files.marks import add_blank_seal
 from lib.files.protection import Output, replace_together
 from lib.outputs.annotations import join_coco, split_coco
 
@@ -24,15 +23,14 @@ def read_joined(path: Path) -> dict[str, str]:
         return {}
 
 
-def join_parts(path: Path, parts: Mapping[str, Path]) -> None:
+def join_parts(path: Path, parts: Mapping[str, Path], *, overwrite: bool = False) -> None:
     """Join the parts, by image name, into a COCO file. Images without a new part keep their annotations."""
     with locked(path.with_name(f".{path.name}.partial-lock"), wait=True):
         written = {name: part.read_text() for name, part in parts.items() if part.exists()}
         contents = read_joined(path) | written
         if contents.keys() & parts.keys():
-            with replace_together([Output(path, "save_annotations")]) as stage, stage(path) as to:
+            with replace_together([Output(path, "save_annotations", overwrite)]) as stage, stage(path) as to:
                 to.write_text(join_coco({name: contents[name] for name in parts if name in contents}))
-                add_blank_seal(to)
         for part in parts.values():
             part.unlink(missing_ok=True)
         for folder, *_ in os.walk(parts_folder(path), topdown=False):

@@ -49,7 +49,7 @@ def segment_large_image(
     _check_whole_outputs(others, job.image, shape, options.spixel_size)
     n_threads = count_threads(segmenter.device, 0, 1 if options.compile else options.batchsize)
     with (
-        replace_together(job.files.data_outputs) as stage,
+        replace_together(job.files.list_outputs(overwrite=options.overwrite)) as stage,
         stop_flag.raises_at_once(),
         open_scheduler(options.scheduler, n_threads) as scheduler,
     ):
@@ -74,6 +74,7 @@ def segment_large_image(
                 image=job.image,
                 model_name=options.model_name,
                 reader=reader,
+                overwrite=options.overwrite,
             )
     return result.n_spixels
 

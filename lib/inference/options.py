@@ -19,6 +19,7 @@ class RunOptions:
     focus: Sequence[str] = ()  # sources of focus maps
     out: str | None = None  # path of the overlay
     save_labels: str | None = None
+    overwrite: bool = False  # True replaces any file that is not an input
     style: OutputStyle = DEFAULT_STYLE
     model_name: str = ""  # is stored with the labels
     compile: bool = False  # True if the network is compiled

@@ -75,12 +75,20 @@ def test_a_folder_belongs_to_one_run_until_it_ends(tmp_path):
         with own_folder(folder, shared=True):
             pass  # such runs divide the work
         other_run.kill()
+    assert len(list(folder.glob(".*.partial-*"))) == 1
     with own_folder(folder):
-        (leftover,) = folder.glob(".*.partial-*")
-        a_day_ago = time.time() - 90_000
-        os.utime(leftover, (a_day_ago, a_day_ago))
-        prepare_out_dir(folder)
+        pass
     assert list(folder.iterdir()) == []
+
+
+def test_the_temporary_file_of_another_machine_is_removed_after_a_day(tmp_path):
+    file = tmp_path / ".1234abcd.partial-00000000-4000000.png"
+    file.touch()
+    prepare_out_dir(tmp_path)
+    assert file.exists()
+    os.utime(file, 2 * (time.time() - 90_000,))
+    prepare_out_dir(tmp_path)
+    assert not file.exists()
 
 
 def test_outputs_that_cannot_be_written_are_refused_early(tmp_path):

@@ -38,8 +38,6 @@ def test_settings_are_chosen_and_stored(base_weights, own_data, tmp_path, suffix
     for name, value in read_checkpoint(base_weights)["weights"].items():
         assert stored.model.state_dict()[name].equal(value), name
     assert caplog.messages[-1] == f"settings of {out}: {chosen}"
-    assert choose_settings.is_tuned_copy(base_weights, out)  # so the command can be repeated
-    assert not choose_settings.is_tuned_copy(out, base_weights)
 
 
 @pytest.mark.slow

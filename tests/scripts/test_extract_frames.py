@@ -1,6 +1,8 @@
 """extract_frames.py writes the frames that inference reads, in the layout that training expects."""
 
+import errno
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,7 +16,7 @@ from lib.datasets.folder import FolderDataset
 from lib.datasets.videos import add_flow
 from lib.files.videos import open_video
 from lib.optflow.settings import choose_flow_settings
-from lib.runtime.errors import InputError
+from lib.runtime.errors import InputError, RunError
 from lib.video.frames import FrameFiles, read_frames
 
 SHAPE = 64, 96
@@ -85,7 +87,7 @@ def test_stacks_are_rejected_until_they_are_extracted():
     np.testing.assert_array_equal(image.annotations[0], masks[0])
 
 
-def test_frames_are_replaced_only_on_request(capsys):
+def test_the_frames_of_another_video_are_replaced_only_on_request(capsys):
     (folder,) = extract_frames.main([str(write_clip(4))])
     (folder / "00001.json").touch()
     assert "--overwrite" in fails_with(extract_frames.main, [str(write_clip(2))], capsys)
@@ -115,18 +117,33 @@ def read_files():
 
 
 @pytest.mark.parametrize(
-    "mask", ["images/clip/00001.png", "images/clip/1.png", "images/clip/00009.tif", "masks/clip/00001.png"]
+    ("mask", "options"),
+    [
+        ("images/clip/00001.png", []),
+        ("images/clip/00009.png", []),
+        ("masks/clip/00001.png", ["--masks"]),
+        ("images/clip/1.png", ["--overwrite"]),
+        ("images/clip/00009.tif", ["--overwrite"]),
+    ],
 )
-def test_no_file_changes_if_a_mask_would_be_lost(mask, capsys):
-    options = ["other.mp4", "clip.mp4", "--overwrite", *(["--masks"] if "masks" in mask else [])]
+def test_no_file_changes_if_a_mask_would_be_lost(mask, options, capsys):
+    options = ["other.mp4", "clip.mp4", *options]
     write_clip(2)
     write_clip(3, name="other.mp4")
     extract_frames.main(options)
-    extract_frames.main(options)  # Equal files may be replaced, even if they are masks.
     Image.fromarray(np.tri(*SHAPE, dtype=np.uint8)).save(f"videos/{mask}")
     Path("videos", mask).parents[1].joinpath("other/00002.png").unlink()
     before = read_files()
-    assert "may be a mask" in fails_with(extract_frames.main, options, capsys)
+    assert Path(mask).name in fails_with(extract_frames.main, options, capsys)
+    assert read_files() == before
+
+
+def test_a_failed_extraction_deletes_no_frame(monkeypatch):
+    extract_frames.main([str(write_clip(4))])
+    before = read_files()
+    monkeypatch.setattr(Path, "replace", Mock(side_effect=OSError(errno.EXDEV, "Invalid cross-device link")))
+    with pytest.raises(RunError, match="cross-device"):
+        extract_frames.main([str(write_clip(2)), "--overwrite"])
     assert read_files() == before
 
 

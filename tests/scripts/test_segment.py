@@ -85,7 +85,7 @@ def test_flow_selects_the_flow_model_for_a_video_file(here, caplog):
             assert file.attrs["model"] == weights.name
 
 
-@pytest.mark.parametrize("suffix", [".npy", ".png", ".tif", ".h5"])
+@pytest.mark.parametrize("suffix", [".png", ".tif", ".h5"])
 def test_saved_labels_name_the_model(disk, here, suffix):
     path = here / f"labels{suffix}"
     segment.main(["frames/0.png", "--base_model_weights=base", "--nspix=6", f"--save_labels={path}"])
@@ -93,13 +93,8 @@ def test_saved_labels_name_the_model(disk, here, suffix):
         with h5py.File(path) as file:
             assert file.attrs["model"] == "best_model.pth"
         return
-    if suffix == ".npy":
-        with path.open("rb") as file:
-            labels, _, description = (np.load(file) for _ in range(3))
-        description = description.item().decode()
-    else:
-        with Image.open(path) as image:
-            description, labels = image.getexif()[ExifTags.Base.ImageDescription], np.asarray(image)
+    with Image.open(path) as image:
+        description, labels = image.getexif()[ExifTags.Base.ImageDescription], np.asarray(image)
     assert description == "model: best_model.pth"
     assert read_mark(path) == mark_of(labels)
 

@@ -3,7 +3,6 @@
 import logging
 import os
 from collections.abc import Sequence
-from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
@@ -13,10 +12,10 @@ from scipy import ndimage
 from tqdm import tqdm
 
 from lib.files.areas import read_pixel_areas
+from lib.files.atomic import remove_leftovers
 from lib.files.gdal import is_geotiff
 from lib.files.ground_truth.legends import BACKGROUND
 from lib.files.images import ImageReader
-from lib.files.own_files import is_unedited_table
 from lib.files.protection import Output, Stage, replace_together
 from lib.inference.classification.classes import Classes
 from lib.inference.classification.features import DescribedImage, FeatureReader
@@ -27,8 +26,8 @@ from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend,
 from lib.outputs.tables import Table, average, write_table
 from lib.outputs.writing import (
     MAX_PNG_LABEL,
+    OBJECTS,
     find_profile,
-    outlines_output,
     write_labels,
     write_outlines,
     write_picture,
@@ -51,18 +50,17 @@ class Prediction(NamedTuple):
     n_specks: list[int]
 
 
-def list_outputs(jobs: Sequence[ImageJob], out_dir: Path) -> list[Output]:
+def list_outputs(jobs: Sequence[ImageJob], out_dir: Path, *, overwrite: bool) -> list[Output]:
     """Return all files that `classify_images` may write. The format of a map depends on its values."""
-    is_own = partial(is_unedited_table, first_column="image")
-    outputs = [Output(out_dir / name, "out_dir", is_own) for name in ("classes.csv", "objects.csv")]
+    paths = [out_dir / "classes.csv", out_dir / "objects.csv"]
     for job in jobs:
         name = job.overlay.relative_to(out_dir / "overlays")
-        outputs.append(Output(job.overlay, "out_dir"))
+        paths.append(job.overlay)
         for folder, suffix in product(("masks", "objects"), (".png", ".tif")):
-            outputs.append(Output(out_dir / folder / name.with_suffix(suffix), "out_dir"))
-        if job.files.outlines:
-            outputs.append(outlines_output(job.files.outlines, "objects"))
-    return outputs
+            paths.append(out_dir / folder / name.with_suffix(suffix))
+    outputs = [Output(path, "out_dir", overwrite, OBJECTS) for path in paths]
+    outlines = filter(None, (job.files.outlines for job in jobs))
+    return outputs + [Output(path, "save_outlines", overwrite, OBJECTS) for path in outlines]
 
 
 def classify_images(
@@ -72,6 +70,8 @@ def classify_images(
     jobs: Sequence[ImageJob],
     out_dir: Path,
     model_name: str,
+    *,
+    overwrite: bool = False,
 ) -> None:
     """Write the files of each image, and both tables, all at the end.
 
@@ -93,7 +93,10 @@ def classify_images(
         return *tables, prediction.n_specks
 
     files = [job.image for job in jobs]
-    with replace_together(list_outputs(jobs, out_dir)) as stage, reader.open_threads(files) as mapper:
+    outputs = list_outputs(jobs, out_dir, overwrite=overwrite)
+    for folder in {each.path.parent for each in outputs}:
+        remove_leftovers(folder)
+    with replace_together(outputs) as stage, reader.open_threads(files) as mapper:
         watched = tqdm(
             mapper(classify, jobs), "classifying", len(jobs), unit="image", disable=hides_progress()
         )

@@ -18,7 +18,7 @@ from lib.datasets.sources import Sources, read_inputs
 from lib.files.gdal import GEO_TAGS, NODATA_TAG, is_geotiff
 from lib.files.geotiff import choose_label_type, to_label_geotiff
 from lib.files.images import read_place
-from lib.files.marks import BLANK_SEAL
+from lib.files.seals import BLANK_SEAL
 from lib.inference.tiles.grid import TileLabels, assemble, overlapping, relative_to, widen
 from lib.inference.tiles.scheduling import Scheduler
 from lib.outputs.drawing import boundary_width, draw_mean_colors

@@ -43,13 +43,14 @@ def propagate_masks(
     propagation_weights: Path | None = None,
     first: int = 0,
     last: int | None = None,
+    overwrite: bool = False,
     **options: Any,
 ) -> list[Path]:
     """Write `masks/`, `overlay.mp4` and `objects.csv` for a video and its labels; return the mask files.
 
-    `corrections` lists the folders of edited outputs. If it is None, these are guessed among the labels. See
-    `VideoAnnotation` for the other keywords. Raises `InputError` before any network runs if the labels cannot
-    be used, or would be overwritten.
+    `corrections` lists the folders of edited outputs. If it is None, a label that may be such an output is
+    rejected. See `VideoAnnotation` for the other keywords. Raises `InputError` before any network runs if the
+    labels cannot be used, or if a file must not be replaced.
     """
     with preparing_run():
         video = _open_video(segmenter, path, first=first, last=last, **options)
@@ -89,13 +90,15 @@ def propagate_masks(
                 f"no frame from `first` to `last` is annotated, but frame {min(keyframes.masks)} is"
             )
         check_masks(masks, (len(clip), *shape), VOID)
-        folder = MaskFolder(out_dir, clip, [*annotations, *edited.values()])
     if not any(mask.max() > 0 for mask in masks.values()):
         logger.warning("the annotations contain no object, so all masks will be empty")
     elif len(masks) == len(clip) and not partial and all(mask.min() > VOID for mask in masks.values()):
         logger.warning("every frame is annotated; keep only the masks that you want to propagate")
 
     with own_folder(out_dir):
+        with preparing_run():
+            inputs = [*annotations, *edited.values()]
+            folder = MaskFolder(out_dir, clip, inputs, whole=video, overwrite=overwrite)
         graph, corrected = source.connect(show_progress, masks), {idx - first for idx in complete}
         results = graph.iter_masks(masks, VOID, partial=partial, corrected=corrected, guessed=guessed)
         watched = show_progress("propagating", results, len(clip))
@@ -106,13 +109,19 @@ def propagate_masks(
 
 
 def write_moving_objects(
-    segmenter: Segmenter, path: Path, out_dir: Path, max_objects: int | None, **options: Any
+    segmenter: Segmenter,
+    path: Path,
+    out_dir: Path,
+    max_objects: int | None,
+    *,
+    overwrite: bool = False,
+    **options: Any,
 ) -> list[Path]:
     """Write the outputs of `propagate_masks` for `VideoAnnotation.add_moving_objects`; return the masks."""
     check_motion_channels(segmenter.model.n_motion_features)
     with preparing_run():
         annotation = VideoAnnotation(segmenter, _open_video(segmenter, path, **options), **options)
-        folder = MaskFolder(out_dir, annotation._source.video)
+        folder = MaskFolder(out_dir, annotation._source.video, whole=annotation._whole, overwrite=overwrite)
         prepare_out_dir(out_dir)
     with tqdm(disable=hides_progress()) as bar:
 
@@ -123,7 +132,7 @@ def write_moving_objects(
             bar.update()
 
         n_objects = len(annotation.add_moving_objects(max_objects, progress=show))
-        annotation.save(out_dir, progress=show)
+        annotation.save(out_dir, overwrite=overwrite, progress=show)
     counts = f"{count_text(len(annotation), 'frame')}, {count_text(n_objects, 'moving object')}"
     logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, out_dir / "masks", folder.overlay)
     return folder.masks

@@ -5,35 +5,31 @@ is a text with the values and then the lengths of its runs. The result of a sing
 """
 
 import hashlib
+import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from PIL import Image
+from scipy import ndimage
 
-from lib.files.atomic import own_folder
-from lib.files.ground_truth.label_maps import voc_colors
-from lib.files.marks import BLANK_SEAL, is_propagated, read_guessed
-from lib.files.pairing.listing import list_visible
+from lib.files.marks import KEYFRAME, PARTIAL, has_mark, is_propagated, read_guessed
 from lib.files.reading import named_errors
+from lib.files.seals import checksum
 from lib.files.videos import Video
 from lib.runtime.errors import InputError, size_text
-from lib.video.annotation.mask_folder import (
-    EDITS,
-    Keyframe,
-    MaskFolder,
-    choose_format,
-    is_same_video,
-    name_masks,
-    read_json,
-)
+from lib.video.annotation.mask_folder import Keyframe, MaskFolder, choose_format
+from lib.video.annotation.mask_reader import MaskReader
 from lib.video.annotation.runs import Runs
-from lib.video.annotation.state import CARRIED, MAX_LABEL, Edit, State, Step, VideoObject
+from lib.video.annotation.state import CARRIED, Edit, State, Step, VideoObject
+from lib.video.annotation.video_record import EDITS, RECORD, check_video, name_masks, read_json, unpack_bytes
 from lib.video.regions import StageProgress
 
-_RGB = np.array([2**16, 2**8, 1])  # It turns a color into one number.
+logger = logging.getLogger(__name__)
+
+_MIN_CHANGE = np.ones((5, 5), bool)  # A thinner difference between adjacent masks may come from motion.
 
 
 def write_state(
@@ -43,28 +39,47 @@ def write_state(
     keyframes = ((idx, Keyframe(state.labels(idx), state.find_guessed(idx))) for idx in state.keyframes)
     results = zip(folder.video.read(), map(state.labels, range(state.shape[0])), strict=True)
     edits = _to_json(state) if state.keyframes or len(state.steps) > 1 else None
-    with own_folder(folder.folder):
-        watched = progress("writing the masks", results, state.shape[0])
-        folder.write(watched, choose_format(state.highest_label), keyframes, edits=edits, options=options)
+    watched = progress("writing the masks", results, state.shape[0])
+    folder.write(watched, choose_format(state.highest_label), keyframes, edits=edits, options=options)
 
 
-def read_state(folder: Path, video: Video) -> State:
-    """Return the state that a folder holds. Raises `InputError` if it is damaged, or of another video."""
-    if not is_same_video(folder, video):
-        raise InputError(f"{folder} holds the masks of another video")
-    shape, files = (len(video), *next(video.read_raw()).shape), name_masks(folder / "masks", video)
-    if not (folder / EDITS).exists():
-        return _read_tracks(files, name_masks(folder / "keyframes", video), shape)
-    with named_errors(folder / EDITS, "annotation"):
-        state = _from_json(read_json(folder / EDITS), shape)
-    colors = {int(color @ _RGB): label for label, color in enumerate(voc_colors())}
-    for idx, file in enumerate(files):
-        if file.exists() and not is_propagated(file):  # Another program has edited this mask.
-            mask = _read_mask(file, shape, colors)
-            while np.any(is_wrong := state.labels(idx) != mask):  # An edit may reveal a hidden object.
-                label = int(np.maximum(state.labels(idx), mask)[is_wrong].max())
-                state = state.set_mask(idx, label, mask == label)
+def read_state(folder: Path, video: Video, whole: Video | None = None) -> State:
+    """Return the state that a folder holds, with the changes of other programs as further edits.
+
+    `video` may be a range of the `whole` video. Raises `InputError` if the folder is damaged, or holds
+    another video or range.
+    """
+    check_video(folder, video, whole or video)
+    shape = (len(video), *next(video.read_raw()).shape)
+    files, keyframes = (name_masks(folder / name, video) for name in ("masks", "keyframes"))
+    colors, masks = dict[int, int](), list[Runs]()
+    if (folder / RECORD).exists():
+        record = read_json(folder / RECORD)
+        with named_errors(folder / RECORD, "record of a video"):
+            colors = {int(label): int(color) for label, color in record.get("colors", {}).items()}
+            masks = [Runs(unpack_bytes(text), shape[1:]) for text in record.get("masks", ())]
+    if (folder / EDITS).exists():
+        with named_errors(folder / EDITS, "annotation"):
+            state = _from_json(read_json(folder / EDITS), shape)
+        reader = MaskReader(shape[1:], colors, state.highest_label)
+        for file in () if colors else filter(is_propagated, files):  # Version 2.0 recorded no colors.
+            reader.learn(file)
+    else:
+        reader = MaskReader(shape[1:], colors)
+        state = _to_tracks(masks or _restore_masks(files, reader), keyframes, reader, shape)
+    for idx, (file, keyframe) in enumerate(zip(files, keyframes, strict=True)):
+        # Without edits, an unedited keyframe is only the input of a run, and may lack objects.
+        is_input = not (folder / EDITS).exists() and any(
+            has_mark(keyframe, each) for each in (KEYFRAME, PARTIAL)
+        )
+        state = _take_in(state, idx, [file] if is_input else [file, keyframe], reader)
     return state
+
+
+def checksum_inputs(folder: Path, video: Video) -> frozenset[int]:
+    """Return the checksums of the files whose content `read_state` takes in."""
+    masks = *name_masks(folder / "masks", video), *name_masks(folder / "keyframes", video)
+    return frozenset(checksum(file) for file in (*masks, folder / RECORD, folder / EDITS) if file.is_file())
 
 
 def identify_state(state: State) -> str:
@@ -78,12 +93,10 @@ def identify_state(state: State) -> str:
 
 
 def identify_saved(folder: Path) -> str | None:
-    """Return `identify_state` of the work in a folder, or else a checksum of its keyframes, if it has any."""
-    if (folder / EDITS).exists():
-        with named_errors(folder / EDITS, "annotation"):
-            return str(read_json(folder / EDITS)["id"])
-    keyframes = [file.read_bytes() for file in list_visible(folder / "keyframes", "*.png")]
-    return hashlib.sha256(b"".join(keyframes)).hexdigest() if keyframes else None
+    """Return `identify_state` of the work in a folder, unless its edits are missing or damaged."""
+    with suppress(InputError, KeyError):
+        return str(read_json(folder / EDITS)["id"])
+    return None
 
 
 def _to_json(state: State) -> dict[str, Any]:
@@ -104,7 +117,6 @@ def _to_json(state: State) -> dict[str, Any]:
         }
 
     return {
-        "software": BLANK_SEAL,
         "id": identify_state(state),
         "steps": state.steps,
         "highest_label": state.highest_label,
@@ -136,33 +148,57 @@ def _from_json(stored: Mapping[str, Any], shape: tuple[int, int, int]) -> State:
     return State(shape, objects, steps, int(stored["highest_label"]))
 
 
-def _read_tracks(files: list[Path], keyframes: list[Path], shape: tuple[int, int, int]) -> State:
+def _to_tracks(
+    masks: list[Runs], keyframes: list[Path], reader: MaskReader, shape: tuple[int, int, int]
+) -> State:
     """Return masks without edits as found objects. The keyframes of version 1.23 keep their stated pixels."""
-    colors: dict[int, int] = {}
-    masks = [Runs.encode(_read_mask(file, shape, colors)) for file in files]
     labels = np.unique(np.concatenate([mask.table[0] for mask in masks])).tolist()
     tracks = {label: [mask.select(label, 1) for mask in masks] for label in labels if label}
     state = State(shape).add_found(tracks)
     for idx, file in enumerate(keyframes):
         if (is_guessed := read_guessed(file)) is not None:
             shown = state.labels(idx)
-            stated = shown * (_read_mask(file, shape, colors) == shown) * ~is_guessed
+            stated = shown * (reader.read(file, shown) == shown) * ~is_guessed
             for label in tracks:
                 state = state.edit_object(idx, label, shown == label, stated == label, shown, takes=False)
     objects = {label: replace(own, is_propagated=True) for label, own in state.objects.items()}
     return replace(state, objects=objects)
 
 
-def _read_mask(file: Path, shape: tuple[int, int, int], colors: dict[int, int]) -> np.ndarray:
-    """Return the labels (H, W) of a mask. `colors` numbers all colors but black, and gets the new ones."""
-    with named_errors(file, "mask"), Image.open(file) as image:
-        mask = np.asarray(image).astype(np.int32)
-        if mask.shape[:2] != shape[1:]:
-            raise InputError(f"does not have the {size_text(shape[1:])} pixels of the video")
-        if mask.ndim == 3:
-            values, inverse = np.unique(mask[..., :3] @ _RGB, return_inverse=True)
-            labels = [value and colors.setdefault(value, len(colors) + 1) for value in values.tolist()]
-            mask = np.take(labels, inverse).reshape(shape[1:])
-        if mask.max() > MAX_LABEL:
-            raise InputError(f"has more than {MAX_LABEL} labels")
-    return mask
+def _restore_masks(files: list[Path], reader: MaskReader) -> list[Runs]:
+    """Return the masks of a folder that has no copy of them, as far as possible without later edits.
+
+    An edit is evident where it adds a label, or contradicts the unedited masks of both adjacent frames.
+    """
+    unedited = {idx: Runs.encode(reader.learn(file)) for idx, file in enumerate(files) if is_propagated(file)}
+    labels, masks = [*reader.colors], dict(unedited)
+    for idx in sorted(set(range(len(files))) - unedited.keys()):
+        mask = reader.read(files[idx])
+        if idx - 1 in unedited and idx + 1 in unedited:
+            before, after = unedited[idx - 1].decode(), unedited[idx + 1].decode()
+            mask = np.where(
+                ndimage.binary_opening((before == after) & (before != mask), _MIN_CHANGE), before, mask
+            )
+        masks[idx] = Runs.encode(mask * np.isin(mask, labels) if unedited else mask)
+    if changed := sorted(masks.keys() - unedited.keys()):
+        text = (
+            "%s was changed, and its folder has no copy of the earlier mask, so the change may not propagate"
+        )
+        logger.warning(text, files[changed[0]])
+    return [masks[idx] for idx in range(len(files))]
+
+
+def _take_in(state: State, idx: int, files: list[Path], reader: MaskReader) -> State:
+    """Return the state with the changes that other programs have made in the files of a frame."""
+    saved = mask = state.labels(idx)
+    for file in filter(Path.exists, files):
+        edited = reader.read(file, saved)
+        if np.any((edited != saved) & (mask != saved) & (edited != mask)):
+            raise InputError(f"{files[0]} and {file} were edited in contradictory ways; delete one of them")
+        mask = np.where(edited != saved, edited, mask)
+    shown = saved
+    while np.any(is_wrong := shown != mask):  # An edit may reveal a hidden object.
+        label = int(np.maximum(shown, mask)[is_wrong].max())
+        state = state.set_mask(idx, label, mask == label)
+        shown = state.labels(idx)
+    return state

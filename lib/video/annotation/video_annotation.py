@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
 
+from lib.files.atomic import own_folder
 from lib.files.videos import Video, select_frames
 from lib.interactive import prepare_clicks
 from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
@@ -22,10 +23,17 @@ from lib.runtime.memory import check_memory
 from lib.runtime.scalars import to_builtin
 from lib.segmenter import Segmenter
 from lib.video.annotation.corrections import propagate_edits, search_objects
-from lib.video.annotation.mask_folder import RECORD, MaskFolder, read_json
+from lib.video.annotation.mask_folder import MaskFolder
 from lib.video.annotation.source import VideoSource
 from lib.video.annotation.state import MAX_LABEL, State
-from lib.video.annotation.storage import identify_saved, identify_state, read_state, write_state
+from lib.video.annotation.storage import (
+    checksum_inputs,
+    identify_saved,
+    identify_state,
+    read_state,
+    write_state,
+)
+from lib.video.annotation.video_record import RECORD, read_json
 from lib.video.linking import N_SPIXELS
 from lib.video.propagation.propagator import load_propagator
 from lib.video.regions import StageProgress
@@ -83,8 +91,8 @@ class VideoAnnotation:
         first: int = 0,
         last: int | None = None,
     ) -> None:
-        video = frames if isinstance(frames, Video) else accept_video(frames, None)
-        video = select_frames(video, first, last)
+        self._whole = frames if isinstance(frames, Video) else accept_video(frames, None)
+        video = select_frames(self._whole, first, last)
         options: dict[str, Any] = {
             "frame_gap": frame_gap,
             "single_shot": single_shot,
@@ -96,6 +104,7 @@ class VideoAnnotation:
             name: to_builtin(each) for name, each in dict(options, first=first, last=last).items()
         }
         self._saved: frozenset[str | None] = frozenset()  # the work that was loaded or saved
+        self._loaded: frozenset[int] = frozenset()  # the checksums of the files that `load` has taken in
         # The state after each edit. A propagation replaces the last state, so it is undone with that edit.
         self._stack: tuple[State, ...] = (State((len(video), *next(video.read_raw()).shape)),)
 
@@ -109,6 +118,9 @@ class VideoAnnotation:
     ) -> Self:
         """Continue the work in a folder. This builds no graph, and `undo` stops at the loaded masks.
 
+        A mask or a keyframe that another program has changed counts as an edit. Its objects keep their labels
+        even if the file was converted to RGB.
+
         Parameters
         ----------
         segmenter, frames
@@ -121,8 +133,10 @@ class VideoAnnotation:
         folder = Path(folder)
         saved = read_json(folder / RECORD).get("options", {}) if (folder / RECORD).exists() else {}
         annotation = cls(segmenter, frames, **saved | options)
-        annotation._stack = (read_state(folder, annotation._source.video),)
+        # These come first, so that a file that changes in the meantime does not count as taken in.
         annotation._saved = frozenset([identify_saved(folder)])
+        annotation._loaded = checksum_inputs(folder, annotation._source.video)
+        annotation._stack = (read_state(folder, annotation._source.video, annotation._whole),)
         return annotation
 
     def __len__(self) -> int:
@@ -301,22 +315,35 @@ class VideoAnnotation:
             volume[idx] = self.labels(idx)
         return volume
 
-    def save(self, out_dir: str | Path, *, progress: Progress | None = None) -> list[Path]:
+    def save(
+        self, out_dir: str | Path, *, overwrite: bool = False, progress: Progress | None = None
+    ) -> list[Path]:
         """Propagate the edits, write the results as propagate_masks.py does, and return the mask files.
 
         Parameters
         ----------
         out_dir : str or Path
             The folder for `masks/`, `overlay.mp4`, `objects.csv`, `keyframes/` and the files for `load`. It
-            may hold an earlier state of this annotation, but neither other work nor an edited file.
+            may hold an earlier state of this annotation, but neither other work nor a file that was edited
+            after `load`.
+        overwrite : bool
+            Replace the files in the folder even if they hold other work. The video is never replaced.
         progress : callable, optional
             See `propagate`.
         """
-        work = identify_saved(Path(out_dir))
-        continues = work is not None and (work in self._saved or work in map(identify_state, self._stack))
-        folder = MaskFolder(Path(out_dir), self._source.video, continues=continues)
-        self._update(progress)
-        write_state(self._state, folder, self._options, watch_progress(progress))
+        with own_folder(Path(out_dir)):  # No other process saves between the check and the last file.
+            work = identify_saved(Path(out_dir))
+            continues = work is not None and (work in self._saved or work in map(identify_state, self._stack))
+            folder = MaskFolder(
+                Path(out_dir),
+                self._source.video,
+                whole=self._whole,
+                continues=continues,
+                known=self._loaded,
+                overwrite=overwrite,
+            )
+            self._update(progress)
+            write_state(self._state, folder, self._options, watch_progress(progress))
         self._saved |= {identify_state(self._state)}
         return folder.masks
 

@@ -21,7 +21,7 @@ from skimage.measure import label
 import segment
 from helpers import write_frames
 from lib.files.images import ImageReader, read_image
-from lib.files.marks import SOFTWARE
+from lib.files.seals import BLANK_SEAL, SUPERPIXELS, seal
 from lib.files.tiff import has_windows
 from lib.inference import jobs
 from lib.inference.tiles import grid, writing
@@ -322,7 +322,8 @@ def test_what_cannot_fit_is_rejected_before_it_is_read(monkeypatch, options, mes
 def test_a_failure_keeps_the_earlier_results(monkeypatch, failure):
     tifffile.imwrite("a.tif", IMAGE, tile=(64, 64), compression="zlib")
     for name in ("o.tif", "l.tif"):
-        tifffile.imwrite(name, np.zeros((2, 2), np.uint8), software=SOFTWARE)
+        tifffile.imwrite(name, np.zeros((2, 2), np.uint8), software=BLANK_SEAL)
+        seal(Path(name), SUPERPIXELS)
     earlier = Path("l.tif").read_bytes()
     if failure == "damaged tile":
         with open("a.tif", "r+b") as file:

@@ -11,11 +11,13 @@ import tifffile
 from PIL import Image
 from skimage.data import astronaut
 
-from lib.files.marks import KEYFRAME, mark_keyframe, mark_mask, read_guessed, seal_file_of
+from lib.files.marks import KEYFRAME, mark_keyframe, mark_mask, read_guessed
+from lib.files.seals import seal_file_of
 from lib.files.videos import open_video
 from lib.outputs.drawing import draw_label_colors, draw_masks
 from lib.runtime.errors import InputError
-from lib.video.annotation.mask_folder import RECORD, Keyframe, MaskFolder, choose_format
+from lib.video.annotation.mask_folder import Keyframe, MaskFolder, choose_format
+from lib.video.annotation.video_record import RECORD
 from lib.video.sources import accept_video
 
 av = pytest.importorskip("av")
@@ -56,11 +58,12 @@ def as_in_version_1_23():
     overlay.write_bytes(overlay.read_bytes().replace(b"superpixels seal", 16 * b" "))
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_repeated_run_replaces_its_results(is_old):
+def test_unsealed_results_need_overwrite_once():
     save()
-    if is_old:
-        as_in_version_1_23()
+    as_in_version_1_23()
+    with pytest.raises(InputError, match="`overwrite`"):
+        save()
+    save(overwrite=True)
     assert np.max(Image.open(save(mask=2 * MASK).masks[3])) == 2
     assert {row["label"] for row in read_table()} == {"2"}
 
@@ -75,6 +78,24 @@ def test_the_folder_of_another_video_is_rejected(other, is_old):
         as_in_version_1_23()
     with pytest.raises(InputError, match="another video"):
         MaskFolder(OUT, accept_video(other, None))
+
+
+def test_overwrite_leaves_no_mask_of_another_video():
+    save(keyframes=KEYFRAMES)
+    assert save(FRAMES[:2], overwrite=True).masks == sorted(OUT.rglob("*.png"))
+
+
+@pytest.mark.parametrize("noise", [0, 3])
+@pytest.mark.parametrize("shown", [slice(None), slice(1, 2)])
+def test_another_clip_of_a_fixed_camera_is_another_video(shown, noise):
+    """A small object crosses the scene, in all frames or in one that has no thumbnail."""
+    rng, clips = np.random.default_rng(0), np.tile(np.int16(astronaut()[:360]), (2, 20, 1, 1, 1))
+    clips[0, shown, 60:65, 100:105] = clips[1, shown, 300:305, 400:405] = 220, 40, 40
+    clips = np.uint8((clips + rng.integers(-noise, noise + 1, clips.shape, np.int16)).clip(0, 255))
+    save(clips[0], mask=np.zeros((360, 512), np.uint8))
+    MaskFolder(OUT, accept_video(clips[0] ^ 1, None))  # as from another decoder
+    with pytest.raises(InputError, match="another video"):
+        MaskFolder(OUT, accept_video(clips[1], None))
 
 
 def test_a_video_is_recognized_in_another_form():

@@ -12,6 +12,7 @@ from PIL import Image
 import propagate_masks
 from helpers import fails_with, write_frames, write_video
 from lib.files.videos import open_video
+from lib.runtime.errors import InputError
 from scenes import move_disks
 from ssn_superpixels import Segmenter, VideoAnnotation
 
@@ -44,6 +45,21 @@ def test_the_results_of_a_range_keep_their_frame_numbers(video, objects):
     assert len(open_video(Path("out/overlay.mp4"))) == 6
     loaded = VideoAnnotation.load(Segmenter.from_checkpoint(), video, "out")
     np.testing.assert_array_equal(loaded.propagate(), masks)
+
+
+@pytest.mark.slow
+def test_a_trial_does_not_block_the_full_run_and_an_error_names_the_range(capsys):
+    argv = ["clip.mp4", "--labels=masks"]
+    propagate_masks.main([*argv, "--first=5", "--last=7"])
+    with pytest.raises(InputError, match=r"frames 5 to 7, but `first` and `last` select the frames 5 to 8"):
+        VideoAnnotation.load(Segmenter.from_checkpoint(), "clip.mp4", "propagated", last=8)
+    assert len(propagate_masks.main(argv)) == 12
+    assert "frames 0 to 11, but --first and --last" in fails_with(
+        propagate_masks.main, [*argv, "--last=1"], capsys
+    )
+    assert propagate_masks.main([*argv, "--last=1", "--overwrite"]) == sorted(
+        Path("propagated/masks").iterdir()
+    )
 
 
 @pytest.mark.parametrize(

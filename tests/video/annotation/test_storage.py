@@ -1,10 +1,11 @@
 """`VideoAnnotation.load` continues saved work."""
 
 import json
+import shutil
 
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import Image, ImageDraw
 
 import propagate_masks
 from helpers import write_frames
@@ -101,6 +102,104 @@ def test_a_mask_that_another_program_has_edited_is_an_edit(saved, tmp_path):
     loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
     np.testing.assert_array_equal(loaded.labels(3), edited)
     assert 3 in loaded.keyframes
+
+
+def test_no_other_save_starts_during_a_save(saved, tmp_path):
+    other, errors = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path), []
+
+    def save_other(*_):
+        with pytest.raises(InputError, match="in use by another run") as error:
+            other.save(tmp_path)
+        errors.append(error)
+
+    saved.erase(5, 5)
+    saved.save(tmp_path, progress=save_other)
+    assert errors
+
+
+def test_a_checkout_can_be_saved_again(saved, tmp_path, tmp_path_factory):
+    copy = shutil.copytree(
+        tmp_path, tmp_path_factory.mktemp("copy") / "a", ignore=shutil.ignore_patterns(".*")
+    )
+    for file in (copy / "objects.csv", *copy.glob("*.json")):
+        file.write_bytes(
+            file.read_bytes().replace(b"\r", b"").replace(b"\n", b"\r\n" if "json" in file.name else b"\n")
+        )
+    saved.remove(1)
+    saved.save(copy)
+    assert 1 not in read_masks(copy)
+
+
+CONVERSIONS = {
+    "none": lambda image: image,
+    "RGB": lambda image: image.convert("RGB"),
+    "transparent": lambda image: Image.fromarray(
+        np.dstack([image.convert("RGB"), 255 * np.uint8(np.array(image) > 0)])
+    ),
+    "new palette": lambda image: image.convert("RGB").quantize(),
+    "gray": lambda image: image.convert("L"),
+}
+
+
+@pytest.mark.parametrize("convert", CONVERSIONS.values(), ids=CONVERSIONS)
+@pytest.mark.parametrize("name", ["masks/00003.png", "keyframes/00003.png"])
+def test_a_converted_and_edited_file_keeps_its_labels_and_can_be_saved_again(found, name, convert, tmp_path):
+    found.add_mask(3, found.labels(3) == 2, 2)
+    found.save(tmp_path)
+    with Image.open(tmp_path / name) as image:
+        image.paste(0, (0, 0, 160, 30))
+        expected = np.array(image)
+        convert(image).save(tmp_path / name)
+    loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
+    np.testing.assert_array_equal(loaded.labels(3), expected)
+    loaded._source = found._source  # with its graph
+    np.testing.assert_array_equal(Image.open(loaded.save(tmp_path)[3]), expected)
+
+
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_an_edited_mask_of_found_objects_is_propagated(found, has_copies, tmp_path):
+    files = found.save(tmp_path)
+    if not has_copies:  # as in version 2.0
+        record = json.loads((tmp_path / "video.json").read_bytes())
+        del record["masks"], record["colors"], record["extremes"]
+        (tmp_path / "video.json").write_text(json.dumps(record))
+    label = found.labels(3)[TRUTH[3] == 1].max()
+    pixels = np.array(Image.open(files[3]).convert("RGB"))
+    pixels[found.labels(3) == label], pixels[TRUTH[3] == 3] = 0, (1, 2, 250)
+    Image.fromarray(pixels).save(files[3])
+    loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
+    assert (loaded.objects, loaded.keyframes) == ([1, 2, 3], [3])
+    loaded._source = found._source
+    masks = loaded.propagate()
+    np.testing.assert_array_equal(masks == 3 - label, found.propagate() == 3 - label)
+    assert np.mean(masks[TRUTH == 1] == label) < 0.1
+    assert np.mean(masks[TRUTH == 3] == 3) > 0.8
+
+
+def test_labels_above_255_survive_a_conversion_to_rgb(saved, tmp_path):
+    Image.open(tmp_path / "masks/00003.png").convert("RGB").save(tmp_path / "masks/00003.png")
+    np.testing.assert_array_equal(
+        VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path).labels(3), saved.labels(3)
+    )
+
+
+def test_the_soft_edge_of_a_brush_adds_no_object(found, tmp_path):
+    file = found.save(tmp_path)[3]
+    image = Image.open(file).convert("RGB")
+    ImageDraw.Draw(image).ellipse((80, 5, 100, 25), fill=(128, 0, 0), outline=(64, 0, 0))
+    image.save(file)
+    loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
+    assert (loaded.objects, loaded.labels(3)[15, 90]) == ([1, 2], 1)
+
+
+def test_contradictory_edits_and_later_edits_are_rejected(saved, tmp_path):
+    loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
+    for label, folder in enumerate(["masks", "keyframes"], 1):
+        Image.new("L", (160, 96), label).save(tmp_path / folder / "00002.png")
+    with pytest.raises(InputError, match="contradictory"):
+        VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
+    with pytest.raises(InputError, match="would be overwritten"):
+        loaded.save(tmp_path)
 
 
 def test_a_folder_of_version_1_23_keeps_its_masks_and_keyframes(saved, tmp_path):
