@@ -17,8 +17,9 @@ from benchmarks.tune_baselines import choose_images, tune
 from lib import cli
 from lib.cli.types import FLAG, existing_dir, positive_int, weight_file
 from lib.datasets.folder import FolderDataset
-from lib.evaluation.evaluate import measure_seconds
+from lib.evaluation.evaluate import N_TIMED_IMAGES
 from lib.evaluation.methods import TUNED_SLIC, NetworkMethod, list_runs
+from lib.evaluation.scoring import median_seconds, score_images
 from lib.evaluation.tables import Row, markdown_table
 from lib.metrics.definitions import ALL_METRICS
 from ssn_superpixels import Segmenter
@@ -85,7 +86,8 @@ def main(argv: Sequence[str] | None = None) -> list[Row]:
     models = [NetworkMethod(name, segmenter) for name, segmenter in segmenters.items()]
     rows = mean_scores(list_runs(models, args.nspix), dataset, METRICS)
     print(markdown_table(rows, [ALL_METRICS[name] for name in METRICS]))
-    before, after = measure_seconds(list_runs(models, args.nspix[-1:]), dataset)
+    runs, timed = list_runs(models, args.nspix[-1:]), dataset.subset(range(len(dataset))[:N_TIMED_IMAGES])
+    before, after = median_seconds(list(score_images(runs, timed, [], title="timing", n_timed=len(timed))))
     print(f"the adapted model takes {after / before:.2f} times as long as fast")
     for name, segmenter in segmenters.items() if args.clicks else ():
         first, _, third, *_ = score_clicks(segmenter, dataset)

@@ -9,8 +9,8 @@ from tqdm import tqdm
 
 from benchmarks.baselines import COUNT_TOLERANCE, slic_3d
 from benchmarks.convert_videos import VOID_LABEL
-from lib.evaluation.evaluate import score_images
 from lib.evaluation.methods import Method, Setting
+from lib.evaluation.scoring import score_images
 from lib.evaluation.tables import Row, mean, summarize, to_rows
 from lib.metrics import score_label_maps
 from lib.metrics.video import VideoMetrics
@@ -23,7 +23,7 @@ _MIN_3D_FACTOR = 1.25  # A smaller change of the request often gives the same gr
 def mean_scores(runs: Sequence[tuple[Method, Setting]], dataset: Any, metrics: Sequence[str]) -> list[Row]:
     """Return a row with the mean scores of each run on a dataset, without timing it or writing files."""
     entries = score_images(runs, dataset, metrics, title="evaluation")
-    return [summary for summary in summarize(to_rows(entries)) if not summary["video"]]
+    return summarize(to_rows(entries))
 
 
 def measure_metric(method: Method, dataset: Any, n_spixels: int, metric: str = "asa") -> tuple[float, float]:

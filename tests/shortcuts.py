@@ -10,7 +10,7 @@ Shortcut                                                                Opt-out
 `torch.save` computes no checksums.                                     `real_saving`
 `os.fsync` checks its argument, but does not wait for the disk.         `real_saving`
 The figures of training and evaluation are empty files.                 `rendered_figures`
-An evaluation measures times and draws figures on only one image.       `all_samples`
+The figures of training and evaluation show fewer images.               `all_samples`
 The C library keeps freed memory, as it does in the scripts.            only the option
 The garbage collector runs less often.                                  only the option
 The garbage collector skips the objects of the imported packages.       only the option
@@ -28,7 +28,7 @@ import pytest
 import torch
 
 from lib.checkpoints import weights
-from lib.evaluation import evaluate, figures
+from lib.evaluation import examples, figures
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.memory import keep_freed_memory
 from lib.training import run_folder
@@ -76,11 +76,11 @@ _LOADING = {(torch, "load"): _load, (weights, "_rebuild"): _rebuild}
 _SAVING = {(os, "fsync"): os.fstat}
 _DRAWING = {
     (run_folder, "draw_training"): lambda log, path, *_: path.touch(),
-    (figures, "save_figure"): lambda figure, path: path.touch(),
+    (figures, "save_figure"): lambda figure, path, **options: path.touch(),
     (figures, "plot_curves"): lambda panels, **labels: None,
-    (figures, "draw_sheet"): lambda rows, title: None,
+    (figures, "draw_sheet"): lambda rows, caption: None,
 }
-_SAMPLES = {(evaluate, "N_TIMED_IMAGES"): 1, (figures, "_N_SHEET_IMAGES"): 1}
+_SAMPLES = {(examples, "_N_PER_KIND"): 1, (figures, "_N_SHEET_IMAGES"): 1}
 _REPLACEMENTS = _LOADING | _SAVING | _DRAWING | _SAMPLES
 _REAL = {target: getattr(*target) for target in _REPLACEMENTS}
 
@@ -132,7 +132,7 @@ def real_saving(monkeypatch):
 
 @pytest.fixture
 def all_samples(monkeypatch):
-    """Measure times and draw figures on the usual numbers of images in this test."""
+    """Draw figures on the usual numbers of images in this test."""
     _restore(_SAMPLES, monkeypatch)
 
 

@@ -1,4 +1,4 @@
-"""Figures of an evaluation: metrics against the number of superpixels, and the worst and best images."""
+"""Figures of an evaluation: metrics against the number of superpixels, and the methods side by side."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -7,17 +7,22 @@ from typing import Any
 
 import numpy as np
 
-from lib.datasets.base import check_image
-from lib.evaluation.methods import Method, Setting
+from lib.datasets.base import SegmentedImage, check_image
+from lib.evaluation.methods import Method, Run, Setting
 from lib.evaluation.record import PICTURES, EvaluationSet
-from lib.evaluation.tables import CURVE, RUN, Row, group, mean
-from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, Metric
+from lib.evaluation.scoring import segment_image
+from lib.evaluation.tables import CURVE, Row, group, mean
+from lib.metrics.definitions import ALL_METRICS, Metric, score_label_maps
 from lib.metrics.label_map import VOID, LabelMap, Pair
 from lib.outputs.drawing import draw_boundaries
-from lib.outputs.plots import Curve, draw_sheet, plot_curves, save_figure
+from lib.outputs.plots import Curve, Panel, draw_sheet, plot_curves, save_figure
+from lib.runtime.reuse import NetworkCache
 
 _LEAK_COLOR = np.array([255, 0, 0])  # RGB
-_N_SHEET_IMAGES = 4  # A figure shows this many worst images, and at most as many best images.
+_LEAKS = "Red pixels get a wrong label if each superpixel takes its majority label."
+_N_SHEET_IMAGES = 4  # in the figure of a training run
+_SHEET_DPI = 200
+_PANEL_PIXELS = 640  # A ground-truth boundary is 2 pixels wide in an image that is this wide.
 
 
 def write_curves(out_dir: Path, dataset: EvaluationSet, runs: Sequence[Row], shown: Sequence[Metric]) -> None:
@@ -45,56 +50,35 @@ def write_curves(out_dir: Path, dataset: EvaluationSet, runs: Sequence[Row], sho
                 save_figure(figure, out_dir / PICTURES / f"{dataset.file_name}_{picture}.{suffix}")
 
 
-def write_sheets(out_dir: Path, each: EvaluationSet, methods: Sequence[Method], rows: Sequence[Row]) -> None:
-    """Draw the superpixels of each method on the worst and the best images.
-
-    All methods are shown on the same images, at the median of the requested numbers. Images and annotations
-    are ranked by the first metric that needs ground truth, usually ASA, averaged over all runs. Writes
-    `<file_name>_extremes_<method>.png`, unless no metric needs ground truth.
-    """
-    metric = next((metric for name, metric in PAIR_METRICS.items() if name in rows[0]), None)
-    if metric is None:
-        return
-    images = list(group((row for row in rows if row["dataset"] == each.name), ["image"]).values())
-    sign = 1 if metric.higher_is_better else -1
-    qualities = [sign * mean(row[metric.name] for row in image_rows) for image_rows in images]
-    ranked = [idx for idx in np.argsort(qualities, kind="stable").tolist() if not np.isnan(qualities[idx])]
-    worst, best = ranked[:_N_SHEET_IMAGES], ranked[_N_SHEET_IMAGES:][::-1][:_N_SHEET_IMAGES]
-    for method in methods if ranked else []:
-        runs = group((row for row in images[0] if row["method"] == method.name), RUN)
-        run = sorted(runs, key=lambda run: run[1])[len(runs) // 2]
-        sheet: dict[str, dict[str, np.ndarray]] = {}
-        for idx in [*worst, *best]:
-            image = check_image(each.dataset[idx])
-            (labels,) = method.segment(image, [Setting(*run[1:])])
-            pairs = group(images[idx], ["annotation"]).values()
-            pair_qualities = [sign * mean(row[metric.name] for row in pair) for pair in pairs]
-            annotation = image.annotations[int(np.nanargmin(pair_qualities))]
-            score = mean(row[metric.name] for row in group(images[idx], RUN)[run])
-            row = sheet.setdefault("worst" if idx in worst else "best", {})
-            row[f"{image.name}: {metric.symbol} {score:.3f}"] = draw_leaks(
-                image.image_rgb, labels, annotation
-            )
-        scale = "" if run[2] is None else f", pos_scale {run[2]:g}"
-        title = (
-            f"{method.name}, {run[1]} superpixels requested{scale}\n"
-            "red: pixels outside the segment that their superpixel overlaps most, for the worst annotation"
-        )
-        file = out_dir / PICTURES / f"{each.file_name}_extremes_{method.name}.png"
-        save_figure(draw_sheet(sheet, title), file)
-
-
 def write_comparison(path: Path, dataset: Any, methods: Mapping[str, Method], n_spixels: int) -> None:
-    """Draw a few images with their ground truth, and with the superpixels of each method in a row below."""
-    sheet: dict[str, dict[str, np.ndarray]] = {name: {} for name in ("ground truth", *methods)}
+    """Draw a few evenly spaced images with their ground truth and the superpixels of each method."""
+    runs = {name: (method, Setting(n_spixels, method.pos_scales[0])) for name, method in methods.items()}
+    cache, rows = NetworkCache(), []
     for idx in range(0, len(dataset), math.ceil(len(dataset) / _N_SHEET_IMAGES)):
-        image = check_image(dataset[idx])
-        sheet["ground truth"][image.name] = draw_boundaries(image.image_rgb, image.annotations[0], width=1)
-        for name, method in methods.items():
-            (labels,) = method.segment(image, [Setting(n_spixels, method.pos_scales[0])])
-            sheet[name][image.name] = draw_leaks(image.image_rgb, labels, image.annotations[0])
+        rows.append(("", draw_panels(check_image(dataset[idx]), runs, ALL_METRICS["asa"], cache)))
     path.parent.mkdir(exist_ok=True)
-    save_figure(draw_sheet(sheet, f"{n_spixels} superpixels; red pixels get a wrong label"), path)
+    write_sheet(path, rows, caption="")
+
+
+def draw_panels(
+    image: SegmentedImage, runs: Mapping[str, Run], metric: Metric, cache: NetworkCache
+) -> dict[str, Panel]:
+    """Draw the first annotation of an image, and the superpixels and the score of each run, by its title."""
+    gt_labels = image.annotations[0]
+    width = math.ceil(2 * gt_labels.shape[1] / _PANEL_PIXELS)
+    panels = {"ground truth": Panel(draw_boundaries(image.image_rgb, gt_labels, width=width), image.name)}
+    label_maps, _ = segment_image(image, list(runs.values()), cache)
+    scores = score_label_maps(label_maps, image.image_rgb, image.annotations, ["n_spixels", metric.name])
+    for title, labels, (of_spixels, pairs) in zip(runs, label_maps, scores, strict=True):
+        score = mean((of_spixels | pair)[metric.name] for pair in pairs)
+        caption = f"{metric.symbol} {score:.4f}, {of_spixels['n_spixels']} superpixels"
+        panels[title] = Panel(draw_leaks(image.image_rgb, labels, gt_labels), caption)
+    return panels
+
+
+def write_sheet(path: Path, rows: Sequence[tuple[str, Mapping[str, Panel]]], caption: str) -> None:
+    """Write named rows of `draw_panels`, with a caption that also explains the colors."""
+    save_figure(draw_sheet(rows, f"{caption}\n{_LEAKS}".strip()), path, dpi=_SHEET_DPI)
 
 
 def draw_leaks(image_rgb: np.ndarray, labels: np.ndarray, gt_labels: np.ndarray) -> np.ndarray:

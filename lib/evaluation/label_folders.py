@@ -1,32 +1,27 @@
 """Compare models with the label maps of other software, at the same number of superpixels in each image."""
 
 import hashlib
-import logging
 import warnings
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
+from PIL import Image
 from scipy.ndimage import find_objects
 
 from lib.checkpoints.weights import file_sha256
-from lib.datasets.base import FileDataset, SegmentedImage, groups_of, printable_name
-from lib.evaluation.methods import Method, NetworkMethod, Setting
-from lib.evaluation.tables import RUN, Row, error_column, group, score_groups, standard_error, summarize
+from lib.datasets.base import FileDataset, SegmentedImage, printable_name
+from lib.evaluation.methods import Method, NetworkMethod, Run, Setting
 from lib.files.ground_truth.label_maps import read_label_map
-from lib.files.images import lay_over
+from lib.files.images import lay_over, read_upright
 from lib.files.pairing.kinds import IMAGE_WORDS
 from lib.files.pairing.listing import list_below
 from lib.files.reading import named_errors
 from lib.files.text import read_lines
-from lib.metrics.definitions import ALL_METRICS
 from lib.pipeline.regions.connectivity import find_components
 from lib.runtime.errors import InputError, size_text
-from lib.runtime.notices import log_once
-
-logger = logging.getLogger(__name__)
+from lib.runtime.signals import stop_flag
 
 # If an image has several files, the first of these formats is read, because a PNG file may be an overlay.
 SUFFIXES = (".csv", ".npy", ".png")
@@ -36,6 +31,9 @@ _CSV_ENDING = "_img"  # SpixelFCN and AINet add it to the name of the image.
 _MIN_CONNECTED = 0.4
 _FULL_8_BITS = (255, 256)  # labels, counted from 1 or from 0
 _MAX_EXTENT = 6  # of a superpixel in several parts, in widths of a typical superpixel
+_MAX_COPIED = 0.5  # A file with a larger fraction of the gray values of its image is an overlay.
+_MAX_BLACK = 8  # Darker pixels do not count, because the label 0 on a black background is not a copy.
+_NEEDS_LABELS = "`compare` needs label maps with one value for each superpixel, such as 16-bit PNG files"
 
 
 class LabelFolder:
@@ -43,7 +41,10 @@ class LabelFolder:
 
     A file is named like its image, and may be in a subfolder. If images share their names, as the frames of
     videos do, the subfolders must tell them apart: `<video>/00000.png`. The labels are evaluated as they are,
-    and each distinct value counts as one superpixel. A warning names a file that cannot hold superpixels.
+    and each distinct value counts as one superpixel.
+
+    Raises `InputError` if a file is damaged, or holds no superpixels. All files are checked at once, so that
+    no score of a wrong folder is ever stored.
 
     Attributes
     ----------
@@ -52,6 +53,7 @@ class LabelFolder:
     """
 
     pos_scales = (None,)
+    is_thread_safe = True
 
     def __init__(self, name: str, folder: Path, dataset: FileDataset) -> None:
         self.name = name
@@ -62,10 +64,21 @@ class LabelFolder:
         self._files = {printable_name(dataset.name_of(image)): (image, file) for image, file in found.items()}
         checksum = hashlib.sha256("".join(map(file_sha256, found.values())).encode()).hexdigest()
         self.description = {"labels": folder.resolve().name, "images": len(found), "sha256": checksum}
+        self.counts: dict[str, int] = {}  # the number of superpixels, by the name of the image
+        for files in zip(self.dataset.image_files, self.dataset.label_files, strict=True):
+            stop_flag.raise_if_set()
+            image = self.dataset.read(*files)
+            reject_overlay(found[files[0]], image.image_rgb)
+            labels = self.read(image)
+            check_superpixels(labels, found[files[0]])
+            self.counts[printable_name(image.name)] = int(labels.max()) + 1
+
+    def __contains__(self, image: SegmentedImage) -> bool:
+        return image.name in self.counts
 
     def read(self, image: SegmentedImage) -> np.ndarray:
         """Return the labels of an image, (H, W) int32, numbered from 0 without gaps."""
-        (image_file, file), shape = self._files[image.name], image.image_rgb.shape[:2]
+        (image_file, file), shape = self._files[printable_name(image.name)], image.image_rgb.shape[:2]
         if file.suffix.lower() == ".csv":
             labels = _read_csv(file)
         else:
@@ -73,16 +86,14 @@ class LabelFolder:
         if labels.shape != shape:
             text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(shape)}"
             raise InputError(f"{file} {text}")
-        labels = np.unique(labels, return_inverse=True)[1].reshape(shape).astype(np.int32)
-        warn_unless_superpixels(labels, file, self.name)
-        return labels
+        return np.unique(labels, return_inverse=True)[1].reshape(shape).astype(np.int32)
 
     def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
         return [self.read(image)] * len(settings)
 
-    def list_runs(self, methods: Sequence[Method]) -> list[tuple[Method, Setting]]:
+    def list_runs(self, methods: Sequence[Method]) -> list[Run]:
         """List the run of these labels, followed by a run at the same counts for each model in `methods`."""
-        runs: list[tuple[Method, Setting]] = [(self, Setting(None))]
+        runs: list[Run] = [(self, Setting(None))]
         for method in methods:
             if isinstance(method, NetworkMethod):
                 matched = _AtSameCount(method, self)
@@ -93,37 +104,16 @@ class LabelFolder:
 class _AtSameCount:
     """Model that is asked for as many superpixels as a folder of label maps has for each image."""
 
+    is_thread_safe = True
+
     def __init__(self, model: NetworkMethod, folder: LabelFolder) -> None:
         self.name = f"{model.name}@{folder.name}"
         self.pos_scales, self.description = model.pos_scales, model.description
         self._model, self._folder = model, folder
 
     def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
-        n_spixels = int(self._folder.read(image).max()) + 1
+        n_spixels = self._folder.counts[image.name]
         return self._model.segment(image, [Setting(n_spixels, pos_scale) for _, pos_scale in settings])
-
-
-def compare_runs(rows: Sequence[Row], dataset: Any) -> tuple[list[Row], list[Row]]:
-    """Summarize the scores of the runs of `LabelFolder.list_runs` on the images of `dataset`.
-
-    Returns the means of each run, and the paired differences of each model from the labels. A row of
-    differences is named like "base - seal". Its standard errors are computed over the independent samples,
-    which are images or videos.
-    """
-    means = [summary for summary in summarize(rows) if not summary["video"]]
-    their_rows, *rows_of_models = group(rows, RUN).values()
-    their_means, *means_of_models = means
-    groups, _ = groups_of(dataset)
-    differences = []
-    for our_rows, our_means in zip(rows_of_models, means_of_models, strict=True):
-        difference = {name: our_means[name] for name in ("dataset", *RUN, "images", "pairs")}
-        difference["method"] = our_means["method"].replace("@", " - ")
-        for metric in [name for name in ALL_METRICS if name in our_means]:
-            ours, theirs = score_groups(our_rows, metric, groups), score_groups(their_rows, metric, groups)
-            difference[metric] = our_means[metric] - their_means[metric]
-            difference[error_column(metric)] = standard_error(np.subtract(ours, theirs).tolist())
-        differences.append(difference)
-    return means, differences
 
 
 def _find_label_files(folder: Path, dataset: FileDataset) -> dict[Path, Path]:
@@ -158,11 +148,26 @@ def _find_label_files(folder: Path, dataset: FileDataset) -> dict[Path, Path]:
     return {image: file for file, image in images_by_file.items()}
 
 
-def warn_unless_superpixels(labels: np.ndarray, file: Path, method: str) -> None:
-    """Warn, once for each method, if the labels (H, W) of a file cannot be superpixels."""
+def reject_overlay(file: Path, image_rgb: np.ndarray) -> None:
+    """Raise `InputError` if a PNG file shows its image, in color or in gray, with lines drawn over it."""
+    if file.suffix.lower() != ".png":
+        return
+    with named_errors(file, "label map"), Image.open(file) as stored:
+        if stored.mode.startswith("I") or sorted(stored.size) != sorted(image_rgb.shape[:2]):
+            return  # These are labels of more than 8 bits, or of another image.
+        pixels = read_upright(file, stored, "L").astype(np.int16)
+    gray = np.asarray(Image.fromarray(image_rgb).convert("L"))
+    is_lit = gray > _MAX_BLACK
+    if pixels.shape == gray.shape and is_lit.any():
+        is_copied = np.abs(pixels - gray)[is_lit] <= 1  # A conversion from floats may round down.
+        if is_copied.mean() > _MAX_COPIED:
+            raise InputError(f"{file} is an overlay of the image; {_NEEDS_LABELS}")
+
+
+def check_superpixels(labels: np.ndarray, file: Path) -> None:
+    """Raise `InputError` if the labels (H, W) of a file cannot be superpixels."""
     if problem := _find_problem(np.unique(labels, return_inverse=True)[1].reshape(labels.shape)):
-        text = "%s does not seem to hold superpixels, so the scores of %s may be wrong: %s"
-        log_once(logger, ("no superpixels", method), text, file, method, problem)
+        raise InputError(f"{file} holds no superpixels: {problem}; {_NEEDS_LABELS}")
 
 
 def _find_problem(labels: np.ndarray) -> str:

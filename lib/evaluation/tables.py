@@ -8,8 +8,9 @@ image. All other tables average groups of these rows.
 
 import json
 import math
+import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,15 +31,22 @@ RUN = ("method", "requested", "pos_scale")  # These columns identify a run, whic
 
 COUNT_RANGE = (100, 1000)  # Curves are averaged over this range of measured superpixels.
 
-COMPARISON_TITLE = "At the same number of superpixels in each image"
+DIFFERENCE_TITLE = "Paired differences"
+SAME_COUNT_TITLE = "At the same number of superpixels in each image"
 
 _TEXT_COLUMNS = ("video", "method", "model", "weights")  # These columns are aligned to the left.
+_BETTER = "better"  # the title of an `improved_column`
 _FORMATS = {"pos_scale": "g", "from": ".1f", "to": ".1f", "n_spixels": ".1f", "n_labels": ".1f"}
 
 
 def error_column(metric: str) -> str:
     """Return the name of the column with the standard error of a metric."""
     return f"{metric}_error"
+
+
+def improved_column(metric: str) -> str:
+    """Return the name of the column with the number of samples on which a difference is an improvement."""
+    return f"{metric}_improved"
 
 
 def group(rows: Iterable[Row], columns: Sequence[str]) -> dict[tuple, list[Row]]:
@@ -92,40 +100,47 @@ def to_rows(entries: Iterable[Mapping[str, Any]]) -> list[Row]:
 
 
 def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), groups: Sequence[Any] = ()) -> list[Row]:
-    """Return the mean scores of each run on a dataset, followed by its means on each video.
+    """Return the mean scores of each run on a dataset.
 
-    Here, a video is any folder in the name of an image. Metrics are averaged over the pairs of image and
-    annotation, or over the images if they need no annotation. `<metric>_worst` takes the worst annotation of
-    each image, and averages over the images. NaN values are skipped. For example, the mean IoU without
-    segment 0 is NaN if an annotation has no other segment.
+    Metrics are averaged over the pairs of image and annotation, or over the images if they need no
+    annotation. `<metric>_worst` takes the worst annotation of each image, and averages over the images. NaN
+    values are skipped. For example, the mean IoU without segment 0 is NaN if an annotation has no other
+    segment.
 
     `seconds` holds the time of each run, and `groups` the independent sample of each image. If both are
-    given, the means on the dataset get their time, and standard errors over the groups.
+    given, the means get their time, and standard errors over the groups.
     """
-    video_rows = [{**row, "video": row["image"].rpartition("/")[0]} for row in rows if "/" in row["image"]]
-    columns = ("dataset", "video", *RUN)
-    summaries = []
-    for key, run_rows in group([*({**row, "video": ""} for row in rows), *video_rows], columns).items():
-        images = list(group(run_rows, ["image"]).values())
-        summary = dict(zip(columns, key, strict=True))
-        summary |= {"images": len(images), "pairs": len(run_rows), "seconds": None}
-        for name in SPIXEL_METRICS:
-            if name in run_rows[0]:
-                summary[name] = mean(image[0][name] for image in images)
-        present = [metric for name, metric in PAIR_METRICS.items() if name in run_rows[0]]
-        for metric in present:
-            summary[metric.name] = mean(row[metric.name] for row in run_rows)
-        for metric in present:
-            pick = np.fmin if metric.higher_is_better else np.fmax  # Both functions ignore NaN.
-            worst = [pick.reduce([row[metric.name] for row in image]) for image in images]
-            summary[f"{metric.name}_worst"] = mean(worst)
-        summaries.append(summary)
-    for summary, median, run_rows in zip(summaries, seconds, group(rows, RUN).values(), strict=False):
-        summary["seconds"] = median  # The summaries of single videos get no time.
+    runs = list(group(rows, RUN).values())
+    summaries = [_summarize_run(run_rows, video="") for run_rows in runs]
+    for summary, median, run_rows in zip(summaries, seconds, runs, strict=False):
+        summary["seconds"] = median
         for name in WITH_ERRORS:
             if name in summary:
                 summary[error_column(name)] = standard_error(score_groups(run_rows, name, groups))
     return summaries
+
+
+def summarize_videos(rows: Sequence[Row]) -> list[Row]:
+    """Return the mean scores of each run on each video, which is any folder in the name of an image."""
+    frames = [{**row, "video": row["image"].rpartition("/")[0]} for row in rows if "/" in row["image"]]
+    return [_summarize_run(each, video) for (video, *_), each in group(frames, ("video", *RUN)).items()]
+
+
+def _summarize_run(rows: Sequence[Row], video: str) -> Row:
+    first, images = rows[0], list(group(rows, ["image"]).values())
+    summary = {"dataset": first["dataset"], "video": video, **{name: first[name] for name in RUN}}
+    summary |= {"images": len(images), "pairs": len(rows), "seconds": None}
+    for name in SPIXEL_METRICS:
+        if name in first:
+            summary[name] = mean(image[0][name] for image in images)
+    present = [metric for name, metric in PAIR_METRICS.items() if name in first]
+    for metric in present:
+        summary[metric.name] = mean(row[metric.name] for row in rows)
+    for metric in present:
+        pick = np.fmin if metric.higher_is_better else np.fmax  # Both functions ignore NaN.
+        worst = [pick.reduce([row[metric.name] for row in image]) for image in images]
+        summary[f"{metric.name}_worst"] = mean(worst)
+    return summary
 
 
 def average_curves(runs: Sequence[Row]) -> tuple[list[Row], list[Row]]:
@@ -169,39 +184,42 @@ def side_by_side(runs: Sequence[Row], weights: Mapping[str, str]) -> list[Row]:
 
 
 def rename(rows: Iterable[Row], names: Mapping[str, str]) -> list[Row]:
-    """Return rows whose methods have their `display_names`, also in a difference such as "base - slic".
+    """Return rows whose methods have their `display_names`, also in "base - slic" and "base@seal".
 
     These names identify the model, so its own column is cleared.
     """
-    return [
-        {
-            **row,
-            "method": " - ".join(names.get(key, key) for key in row["method"].split(" - ")),
-            "model": None,
-        }
-        for row in rows
-    ]
+    renamed = []
+    for row in rows:
+        parts = re.split("(@| - )", row["method"])
+        renamed.append({**row, "method": "".join(names.get(part, part) for part in parts), "model": None})
+    return renamed
 
 
-def markdown_table(rows: Sequence[Row], metrics: Iterable[Metric], *, with_images: bool = False) -> str:
-    """Return a Markdown table of runs or curves, without empty columns.
+def markdown_table(
+    rows: Sequence[Row], metrics: Collection[Metric], *, with_images: bool = False, is_signed: bool = False
+) -> str:
+    """Return a Markdown table of runs, curves or differences, without empty columns.
 
-    A metric is followed by its standard error if the rows have one. `with_images` adds the number of images.
+    A metric is followed by its standard error and by the samples that improve, if the rows have these.
+    `with_images` adds the number of images, and `is_signed` shows the sign of each metric.
     """
     titles = {name: name for name in (*_TEXT_COLUMNS, "pos_scale", "from", "to", "requested")}
     if with_images:
         titles["images"] = "images"
     titles["n_spixels"] = "measured"
+    signed = {"n_spixels", *(metric.name for metric in metrics)} if is_signed else set()
     for metric in metrics:
         titles |= {metric.name: metric.symbol, error_column(metric.name): "±"}
+        titles[improved_column(metric.name)] = _BETTER
     titles["seconds"] = "s/image"
     columns = []
     for name, title in titles.items():
         cells = [title]
         for row in rows:
             value = row.get(name)
-            style = _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
-            cells.append("" if is_empty(value) else format(value, style))
+            style = "+" * (name in signed) + _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
+            total = f"/{row.get('samples')}" if title == _BETTER else ""
+            cells.append("" if is_empty(value) else format(value, style) + total)
         if not any(cells[1:]):
             continue
         width = max(3, *map(len, cells))
@@ -221,7 +239,7 @@ def write_tables(
 ) -> None:
     """Write the scores, times and summaries as CSV, tables in Markdown, and the summaries as JSON.
 
-    `comparisons` are the means and differences of `lib.evaluation.label_folders.compare_runs`.
+    `comparisons` are the paired differences, and the means of the runs at the counts of label folders.
     """
     metrics = [ALL_METRICS[name] for name in ALL_METRICS if name in record["metrics"] and name != "n_spixels"]
     pair_metrics = {metric.name: metric for metric in metrics if metric.name in PAIR_METRICS}
@@ -245,18 +263,17 @@ def write_tables(
         for title, part in parts.items():
             tables[title] = markdown_table(part, pair_metrics.values() if part is worst else metrics)
         compared = [row for row in comparisons if row["dataset"] == dataset]
-        tables[COMPARISON_TITLE] = markdown_table(compared, metrics, with_images=True)
+        differences = side_by_side([row for row in compared if row["requested"]], {})
+        tables[DIFFERENCE_TITLE] = markdown_table(differences, metrics, is_signed=True)
+        of_folders = [row for row in compared if row["requested"] is None]
+        tables[SAME_COUNT_TITLE] = markdown_table(of_folders, metrics, with_images=True)
         pages[dataset] = f"{dataset_rows[0]['images']} images, {dataset_rows[0]['pairs']} pairs", tables
     seconds = [{name: row[name] for name in ("dataset", *RUN, "seconds")} for row in means]
     write_csv(out_dir / "scores.csv", rows)
     write_csv(out_dir / "seconds.csv", seconds)
     if all_curves:
         write_csv(out_dir / "curve_means.csv", _without(all_curves, "model"))
-    more: dict[str, Sequence[Row]] = {"curve_means": all_curves}
-    if comparisons:
-        write_csv(out_dir / "comparisons.csv", _without(comparisons, "model"))
-        more["comparisons"] = comparisons
-    write_summary(out_dir, "", record, pages, metrics, summaries, **more)
+    write_summary(out_dir, "", record, pages, metrics, summaries, comparisons, curve_means=all_curves)
 
 
 def _without(rows: Sequence[Row], *columns: str) -> list[Row]:
@@ -271,16 +288,21 @@ def write_summary(
     pages: Mapping[str, tuple[str, Mapping[str, str]]],
     metrics: Iterable[Metric],
     summaries: Sequence[Row],
+    comparisons: Sequence[Row],
     **more: Any,
 ) -> None:
-    """Write `summary.md`, `summary.csv` and `results.json`, with `prefix` before each file name.
+    """Write `summary.md`, `summary.csv`, any `comparisons.csv` and `results.json`, each with `prefix`.
 
     `pages` maps each dataset to a description of its size, and to its tables by their titles. Empty tables
-    are skipped. The JSON file holds the record, the summaries and the entries of `more`.
+    are skipped. The JSON file holds the record, the summaries, the comparisons and the entries of `more`.
     """
-    page, gap = [], record.get("options", {}).get("frame_gap", "1")
+    page, options, notes = [], record.get("options", {}), ""
+    if options.get("frame_gap", "1") != "1":
+        notes += f", with `--frame_gap {options['frame_gap']}`"
+    if options.get("no_boundary_map") == "True":
+        notes += ", with `--no_boundary_map`"
     for dataset, (size, tables) in pages.items():
-        page += [f"# {dataset}", size if gap == "1" else f"{size}, with `--frame_gap {gap}`"]
+        page += [f"# {dataset}", size + notes]
         page += [f"## {title}\n\n{table}" for title, table in tables.items() if table]
     page.append(", ".join(f"{metric.symbol}: {metric.title}" for metric in metrics))
     write_text(out_dir / f"{prefix}summary.md", "\n\n".join(page) + "\n")
@@ -289,6 +311,9 @@ def write_summary(
     has_pretrained = any(row.get("model") in SHIPPED_WEIGHTS for row in rows)
     write_csv(out_dir / f"{prefix}summary.csv", rows if has_pretrained else _without(rows, "model"))
     content = {**record, "summaries": summaries, **more}
+    if comparisons:
+        write_csv(out_dir / f"{prefix}comparisons.csv", _without(comparisons, "model"))
+        content["comparisons"] = comparisons
     write_text(out_dir / f"{prefix}results.json", to_json(content, indent=2) + "\n")
 
 

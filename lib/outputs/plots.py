@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import numpy as np
@@ -20,8 +20,17 @@ _LINE = {"markersize": 5, "linewidth": 1.4, "markerfacecolor": "white"}
 _LITERAL = {"parse_math": False}  # Titles hold file names, in which dollar signs do not mark a formula.
 _N_COLUMNS = 4  # of panels
 _DPI = 110
+_PANEL_INCHES = 3.2  # the width of an image in a sheet
+_TITLE_LENGTH = 32  # Longer titles of a column get a smaller font.
 
 Curve = tuple[Sequence[float], Sequence[float]]  # x and y of its points
+
+
+class Panel(NamedTuple):
+    """An image of a sheet."""
+
+    image_rgb: np.ndarray  # (H, W, 3), uint8
+    caption: str
 
 
 def plot_curves(panels: Mapping[str, Mapping[str, Curve]], *, x_label: str, title: str = "") -> Figure:
@@ -42,32 +51,38 @@ def plot_curves(panels: Mapping[str, Mapping[str, Curve]], *, x_label: str, titl
         axes.set_xlabel(x_label)
         axes.grid(color="0.9")
     legend = {"handlelength": 4, "frameon": False, "ncols": min(len(names), n_columns)}
-    figure.legend(lines.values(), lines.keys(), loc="outside lower center", **legend)
+    for text in figure.legend(lines.values(), lines.keys(), loc="outside lower center", **legend).texts:
+        text.set(**_LITERAL)
     figure.suptitle(title, **_LITERAL)
     return figure
 
 
-def draw_sheet(rows: Mapping[str, Mapping[str, np.ndarray]], title: str) -> Figure:
-    """Draw rows of images (H, W, 3), uint8, each under its title; the name of a row stands at its left."""
-    n_columns = max(len(row) for row in rows.values())
-    # The highest image of a row sets the height of the row.
-    heights = [max(image.shape[0] / image.shape[1] for image in row.values()) for row in rows.values()]
-    figure = Figure(figsize=(4 * n_columns, 4 * sum(heights) + 1), layout="constrained")
-    places = figure.subplots(len(rows), n_columns, squeeze=False, height_ratios=heights)
-    for axes in places.flat:
-        axes.set(xticks=[], yticks=[])
-        axes.spines[:].set_visible(False)
-    for (name, row), row_places in zip(rows.items(), places, strict=True):
-        row_places[0].set_ylabel(name, fontsize=14, **_LITERAL)
-        for (image_title, image), axes in zip(row.items(), row_places, strict=False):
-            axes.imshow(image, interpolation="nearest")
-            axes.set_title(image_title, fontsize=9, **_LITERAL)
-    figure.suptitle(title, **_LITERAL)
+def draw_sheet(rows: Sequence[tuple[str, Mapping[str, Panel]]], caption: str) -> Figure:
+    """Draw rows of images, given as their name and their panels by the title of the column.
+
+    The images of a row have one size. A row may lack a column.
+    """
+    titles = list(dict.fromkeys(title for _, panels in rows for title in panels))
+    shapes = [next(iter(panels.values())).image_rgb.shape for _, panels in rows]
+    heights = [np.clip(height / width, 0.3, 1.5) for height, width, _ in shapes]  # in widths of a panel
+    size = _PANEL_INCHES * len(titles) + 0.4, _PANEL_INCHES * sum(heights) + 0.25 * len(rows) + 0.7
+    figure = Figure(figsize=size, layout="constrained")
+    grid = figure.subplots(len(rows), len(titles), squeeze=False, height_ratios=heights)
+    for (name, panels), row in zip(rows, grid, strict=True):
+        row[0].set_ylabel(name, fontsize=11, **_LITERAL)
+        for title, axes in zip(titles, row, strict=True):
+            axes.set(xticks=[], yticks=[], frame_on=False)
+            if title in panels:
+                axes.imshow(panels[title].image_rgb)
+                axes.set_xlabel(panels[title].caption, fontsize=9, labelpad=2, **_LITERAL)
+    for title, axes in zip(titles, grid[0], strict=True):
+        axes.set_title(title, fontsize=12 * min(1, _TITLE_LENGTH / len(title)), **_LITERAL)
+    figure.supxlabel(caption, fontsize=9, **_LITERAL)
     return figure
 
 
-def save_figure(figure: Figure, path: Path) -> None:
+def save_figure(figure: Figure, path: Path, *, dpi: int = _DPI) -> None:
     """Write a figure in the format of the file's suffix. Equal figures give equal files."""
     metadata = {"Date": None} if path.suffix == ".svg" else {"Software": SOFTWARE}
     with mpl.rc_context({"svg.hashsalt": "superpixels"}), atomic_path(path) as temporary:
-        figure.savefig(temporary, dpi=_DPI, metadata=metadata)
+        figure.savefig(temporary, dpi=dpi, metadata=metadata)

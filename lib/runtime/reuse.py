@@ -37,10 +37,10 @@ class NetworkCache:
         self._checksums: dict[nn.Module, str] = {}
 
     @contextmanager
-    def for_image(self) -> Iterator["ImageOutputs"]:
-        """Keep the outputs of `run_once` in this block and thread."""
+    def for_image(self, *, is_shared: bool = True) -> Iterator["ImageOutputs"]:
+        """Keep the outputs of `run_once` in this block and thread, if several models share the image."""
         outputs = ImageOutputs(self)
-        token = _current.set(outputs)
+        token = _current.set(outputs if is_shared else None)
         try:
             yield outputs
         finally:

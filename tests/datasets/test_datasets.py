@@ -181,14 +181,16 @@ def test_own_images_that_cannot_be_used(folder, change, message):
         list(FolderDataset(folder))
 
 
-def test_scattered_labels_of_a_video_give_a_warning(tmp_path, caplog):
+def test_scattered_labels_of_a_video_are_rejected(tmp_path):
     rows, cols = np.indices((40, 60))
     noise = np.random.default_rng(0).integers(0, 20, rows.shape)
     for video, labels in (("grid", rows // 10 * 6 + cols // 10), ("noise", noise)):
         (tmp_path / video).mkdir()
         Image.fromarray(np.uint8(labels)).save(tmp_path / video / "00000.png")
-        LabelVolume(tmp_path, video).read(0, rows.shape)
-        assert ("does not seem to hold superpixels" in caplog.text) == (video == "noise")
+    image_rgb = np.zeros((40, 60, 3), np.uint8)
+    assert LabelVolume(tmp_path, "grid").read(0, image_rgb).max() == 23
+    with pytest.raises(InputError, match=r"00000\.png holds no superpixels"):
+        LabelVolume(tmp_path, "noise").read(0, image_rgb)
 
 
 def test_label_volumes(tmp_path):
@@ -201,9 +203,9 @@ def test_label_volumes(tmp_path):
     for video in ("car", "dogs"):
         volume = LabelVolume(tmp_path, video)
         assert volume.n_frames == 2
-        np.testing.assert_array_equal([volume.read(idx, (6, 8)) for idx in range(2)], labels)
+        np.testing.assert_array_equal([volume.read(idx, np.zeros((6, 8, 3))) for idx in range(2)], labels)
         with pytest.raises(InputError, match="expected non-negative labels"):
-            volume.read(0, (8, 6))
+            volume.read(0, np.zeros((8, 6, 3)))
     with pytest.raises(InputError, match=r"must contain either bear\.h5 or bear/00000\.png"):
         LabelVolume(tmp_path, "bear")
 

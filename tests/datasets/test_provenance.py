@@ -98,8 +98,8 @@ def test_training_images_are_not_evaluated(option, own_images, base_weights, cap
     argv = [f"--data_root={own_images}", f"{option}={base_weights}", "--nspix=8", "--nworkers=0"]
     add_entries(base_weights, provenance.describe_training_data(dataset.subset([0, 1, 3]), []))
     assert {row["images"] for row in eval_base_model.main(argv)["own"]} == {1}
-    assert {row["images"] for row in eval_base_model.main([*argv, "--limit=2"])["own"]} == {2}
-    assert "2 of 2 images belong to the data" in caplog.text
+    assert {row["images"] for row in eval_base_model.main([*argv, "--limit=2"])["own"]} == {1}
+    assert "images belong to the data" not in caplog.text
     add_entries(base_weights, provenance.describe_training_data(dataset, []))
     assert "all images of own trained one of" in fails_with(eval_base_model.main, argv, capsys)
 

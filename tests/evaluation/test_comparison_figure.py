@@ -1,22 +1,89 @@
-"""The figure at the end of a training run shows the errors of each method."""
+"""The figure with images in rows, and with the ground truth and each method in columns."""
 
 import numpy as np
+import pytest
+import torch
 from PIL import Image
 
 from lib.datasets.base import SegmentedImage
-from lib.evaluation.figures import write_comparison
+from lib.evaluation import figures
+from lib.evaluation.evaluate import run_evaluation
+from lib.evaluation.examples import choose_examples
 from lib.evaluation.methods import GRID
+from lib.evaluation.record import EvaluationSet
+
+HALVES = np.repeat([[0, 1]], 20, axis=0).repeat(50, axis=1).astype(np.int32)
 
 
-def test_wrong_pixels_are_red_in_the_row_below_the_ground_truth(tmp_path, rendered_figures):
+class Shifted:
+    """Method that misplaces the boundary of each image by a given number of columns, each 1 % of it."""
+
+    pos_scales, description = (None,), {}
+
+    def __init__(self, name, shifts):
+        self.name, self.shifts, self.n_calls = name, shifts, 0
+
+    def segment(self, image, settings):
+        self.n_calls += 1
+        return [np.int32(np.indices(HALVES.shape)[1] >= 50 + self.shifts[int(image.name)])]
+
+
+@pytest.fixture
+def draw(tmp_path, monkeypatch, all_samples):
+    """A function that evaluates methods on 11 images, and returns the rows and the caption of the figure."""
+
+    def draw(*methods, metric="asa"):
+        sheets = []
+        monkeypatch.setattr(figures, "draw_sheet", lambda *arguments: sheets.append(arguments))
+        monkeypatch.setattr(figures, "save_figure", lambda *arguments, **options: None)
+        images = [SegmentedImage(str(idx), np.zeros((20, 100, 3), np.uint8), [HALVES]) for idx in range(11)]
+        options = {"n_spixels": [2], "metrics": [metric], "device": torch.device("cpu"), "out_dir": tmp_path}
+        run_evaluation(methods, [EvaluationSet("Set", "set", images)], **options)
+        (sheet,) = sheets
+        return sheet
+
+    return draw
+
+
+@pytest.mark.parametrize(("metric", "sign"), [("asa", 1), ("ue_bergh", -1)])
+def test_rows_are_ranked_against_the_strongest_competitor(draw, metric, sign):
+    ours, weak, strong = Shifted("ours", 11 * [5]), Shifted("weak", range(30, 8, -2)), Shifted("b", range(11))
+    rows, caption = draw(ours, weak, strong, metric=metric)
+    assert "of ours - b" in caption
+    assert all(list(panels) == ["ground truth", "ours", "weak", "b"] for _, panels in rows)
+    named = {panels["ground truth"].caption: name for name, panels in rows}
+    assert named.pop("5") == "typical, +0.0000"
+    assert named.pop("4" if "4" in named else "6").startswith("typical")
+    expected = {"10": ("best", 0.05), "9": ("best", 0.04), "0": ("worst", -0.05), "1": ("worst", -0.04)}
+    assert named == {image: f"{kind}, {sign * gain:+.4f}" for image, (kind, gain) in expected.items()}
+    assert ours.n_calls == 11 + 6
+
+
+def test_a_single_method_is_ranked_by_its_scores(draw):
+    rows, _ = draw(Shifted("ours", range(11)))
+    shown = [(name, panels["ours"].caption) for name, panels in rows[::2]]
+    scores = {"typical": 0.95, "best": 1, "worst": 0.9}
+    assert shown == [(name, f"ASA {score:.4f}, 2 superpixels") for name, score in scores.items()]
+
+
+@pytest.mark.usefixtures("all_samples")
+def test_examples_come_from_different_videos_and_are_never_repeated():
+    qualities, videos = np.array([9, 8, 7, 5, 5, np.nan, 2, 1, 0]), "aabcddeff"
+    chosen = {3: "typical", 4: "typical", 0: "best", 2: "best", 8: "worst", 6: "worst"}
+    assert choose_examples(qualities, videos) == list(chosen.items())
+    assert choose_examples(np.array([1.0, 2.0]), "aa") == [(1, "best"), (0, "worst")]
+    assert choose_examples(np.array([np.nan]), "a") == []
+
+
+def test_wrong_pixels_are_red_in_the_column_after_the_ground_truth(tmp_path, rendered_figures):
     gt_labels = np.zeros((40, 60), np.int32)
-    gt_labels[4:10, 40:55] = 1  # The grid misses this wide object at the right.
+    gt_labels[4:10, 40:55] = 1  # The grid misses this wide object at the upper right.
     image = SegmentedImage("gray", np.full((40, 60, 3), 100, np.uint8), [gt_labels])
-    write_comparison(tmp_path / "comparison.png", [image], {"grid": GRID}, 6)
+    figures.write_comparison(tmp_path / "comparison.png", [image], {"grid": GRID}, 6)
 
     with Image.open(tmp_path / "comparison.png") as figure:
         pixels = np.asarray(figure, int)
     rows, cols = np.nonzero(pixels[..., 0] - pixels[..., 1] > 100)
-    assert rows.min() > figure.height / 2
-    assert cols.min() > figure.width / 2
+    assert rows.max() < figure.height / 2
+    assert cols.min() > 0.75 * figure.width
     assert np.ptp(cols) > 2 * np.ptp(rows)

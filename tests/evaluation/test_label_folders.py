@@ -2,18 +2,21 @@
 
 import csv
 import re
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
+from skimage.segmentation import mark_boundaries
 
 import eval_base_model
-from helpers import fails_with
+from helpers import fails_with, make_quadrants
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
 from lib.evaluation.label_folders import LabelFolder
 from lib.metrics import score_label_maps
+from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 
 WRITERS = {
@@ -148,9 +151,35 @@ NOISE = np.random.default_rng(0).integers(0, 200, GRID.shape)
         (ROWS * 16 // 60 * 16 + COLS * 16 // 92, None),
     ],
 )
-def test_files_that_are_not_superpixels_get_a_warning(tmp_path, bsds_root, caplog, labels, problem):
+def test_files_that_are_not_superpixels_are_rejected(tmp_path, bsds_root, labels, problem):
     np.savetxt(tmp_path / "100_img.csv", labels, fmt="%d", delimiter=",")  # as SpixelFCN names it
-    folder = LabelFolder("theirs", tmp_path, BSDSDataset(bsds_root, "train"))
-    (image,) = folder.dataset
-    assert folder.read(image).max() + 1 == len(np.unique(labels))
-    assert re.search(f"100_img.csv.*theirs.*{problem}", caplog.text) if problem else not caplog.text
+    with pytest.raises(InputError, match=f"100_img.csv.*{problem}") if problem else nullcontext():
+        folder = LabelFolder("theirs", tmp_path, BSDSDataset(bsds_root, "train"))
+        assert folder.counts == {"100": len(np.unique(labels))}
+
+
+@pytest.mark.parametrize("mode", ["RGB", "RGBA", "P", "L"])
+@pytest.mark.parametrize("is_flat", [False, True])
+def test_one_overlay_stops_the_evaluation_before_it_writes(mode, is_flat, tmp_path, monkeypatch, capsys):
+    """With flat colors and few lines, an overlay consists of large connected regions, as a label map does."""
+    monkeypatch.chdir(tmp_path)
+    image_rgb, gt_labels = make_quadrants()
+    if is_flat:
+        image_rgb = np.uint8([(200, 40, 40), (40, 200, 40), (40, 40, 200), (90, 90, 90)])[gt_labels]
+    for folder in ("data/images", "data/masks"):
+        Path(folder).mkdir(parents=True)
+    for name in "ab":
+        Image.fromarray(image_rgb).save(f"data/images/{name}.png")
+        Image.fromarray(np.uint8(gt_labels)).save(f"data/masks/{name}.png")
+    write_stripes("theirs", {"a": 5})
+    overlay = Image.fromarray(np.uint8(255 * mark_boundaries(image_rgb, stripes(3))))
+    (overlay.quantize() if mode == "P" else overlay.convert(mode)).save("theirs/b.png")
+    argv = ["--data_root=data", "--nspix=6", "--compare=theirs", "--out_dir=results"]
+    assert "b.png" in fails_with(eval_base_model.main, argv, capsys)
+    assert not Path("results").exists()
+
+
+def test_a_label_map_in_random_colors_is_not_an_overlay(tmp_path, bsds_root):
+    colors = np.random.default_rng(0).integers(256, size=(345, 3), dtype=np.uint8)
+    Image.fromarray(colors[GRID]).save(tmp_path / "100.png")
+    assert LabelFolder("theirs", tmp_path, BSDSDataset(bsds_root, "train")).counts == {"100": 345}

@@ -13,7 +13,7 @@ import eval_base_model
 import eval_optflow_composite_model
 from helpers import fails_with, make_quadrants
 from lib.checkpoints.weights import file_sha256, shipped_weights
-from lib.evaluation.evaluate import MAIN_METRICS
+from lib.evaluation.printing import MAIN_METRICS
 from lib.metrics.definitions import REPORTED_METRICS, score_label_maps
 from lib.optflow.archive import write_flow_archive
 from lib.segmenter import Segmenter
@@ -94,7 +94,7 @@ def test_resumed_run_keeps_its_metrics(bsds_root, tmp_path, newer):
     journal = tmp_path / "o/scores.jsonl"
     journal.write_text("".join(journal.read_text().splitlines(keepends=True)[:-1]))
     ((resumed,),) = eval_base_model.main([*argv, "--resume"]).values()
-    assert resumed == whole
+    assert resumed | {"seconds": None} == whole | {"seconds": None}
     assert set(MAIN_METRICS) - set(resumed) == newer
 
 
@@ -143,9 +143,9 @@ def test_composite_beside_its_base(
     argv += [f"--base_model_weights={base_weights}", "--nworkers=0", "--device=cpu", "--max_frames=1"]
     written = ["--eval_on_davis", "True", f"--out_dir={tmp_path / 'o'}"]
     (rows,) = eval_optflow_composite_model.main([*argv, *written]).values()
-    assert (tmp_path / "o/pictures/davis_both_extremes_composite.png").exists()
+    assert (tmp_path / "o/pictures/davis_both_comparison.png").exists()
     assert {row["method"]: row["images"] for row in rows} == {"training_free": 2, "base": 2, "composite": 2}
-    assert re.findall(r"(\w+)(?:\.pth)? +\| +24 ", caplog.text, re.MULTILINE) == [
+    assert re.findall(r"(\w+)(?:\.pth)? +\| +24 \| +24", caplog.text, re.MULTILINE) == [
         "base",
         "training_free",
         "composite",

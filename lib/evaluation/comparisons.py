@@ -1,0 +1,93 @@
+"""Paired differences between two runs on the same samples.
+
+A *sample* is an image, or a whole video, because the frames of a video are not independent. Most of the
+variance of a score comes from the samples, and cancels in their differences.
+"""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from lib.datasets.base import groups_of
+from lib.evaluation.tables import (
+    RUN,
+    Row,
+    error_column,
+    group,
+    improved_column,
+    score_groups,
+    standard_error,
+    summarize,
+)
+from lib.metrics.definitions import ALL_METRICS, Metric
+
+
+class RunScores(NamedTuple):
+    """The scores of one run on a dataset."""
+
+    means: Row
+    samples: dict[Metric, list[float]]  # the score of each sample; NaN where the metric is undefined
+    rows: Sequence[Row]  # from which both were computed
+    dataset: Any
+
+
+class Comparison(NamedTuple):
+    """Two runs on the same dataset."""
+
+    ours: RunScores
+    theirs: RunScores
+
+    def to_row(self) -> Row:
+        """Return the differences of the means, ours minus theirs, under a name such as "base - slic".
+
+        Each metric gets the standard error of the differences of the samples. If it has a better direction,
+        it also gets the number of samples on which ours is better. A tie is not an improvement.
+        """
+        ours, theirs = self.ours.means, self.theirs.means
+        row = {name: ours[name] for name in ("dataset", *RUN, "images", "pairs") if name in ours}
+        row["method"] = f"{ours['method'].removesuffix('@' + theirs['method'])} - {theirs['method']}"
+        for metric, scores in self.ours.samples.items():
+            differences = np.subtract(scores, self.theirs.samples[metric])
+            row["samples"] = len(differences)
+            row[metric.name] = ours[metric.name] - theirs[metric.name]
+            row[error_column(metric.name)] = standard_error(differences.tolist())
+            if metric.higher_is_better is not None and not np.isnan(differences).all():
+                row[improved_column(metric.name)] = int(np.count_nonzero(sign_of(metric) * differences > 0))
+        return row
+
+
+def sign_of(metric: Metric) -> int:
+    """Return the factor that makes higher values of a metric better."""
+    return 1 if metric.higher_is_better else -1
+
+
+def collect_runs(rows: Sequence[Row], dataset: Any, seconds: Sequence[float] = ()) -> list[RunScores]:
+    """Return the scores of each run, from the rows of all images of a dataset; see `summarize`."""
+    groups, _ = groups_of(dataset)
+    all_means = summarize(rows, seconds, groups)
+    metrics = [metric for name, metric in ALL_METRICS.items() if name in rows[0]]
+    return [
+        RunScores(means, {each: score_groups(own, each.name, groups) for each in metrics}, own, dataset)
+        for means, own in zip(all_means, group(rows, RUN).values(), strict=True)
+    ]
+
+
+def compare_with(model: str, runs: Sequence[RunScores]) -> list[Comparison]:
+    """Pair each run of a method with the runs of all other methods at the same requested number.
+
+    A method with several position scales is paired at the same scale. Labels from files request no number,
+    so they are paired with every run.
+    """
+    comparisons = []
+    others = [run for run in runs if run.means["method"] != model]
+    for ours in (run for run in runs if run.means["method"] == model):
+        for name in dict.fromkeys(run.means["method"] for run in others):
+            matching = [
+                run
+                for run in others
+                if run.means["method"] == name and run.means["requested"] in (None, ours.means["requested"])
+            ]
+            same_scale = [run for run in matching if run.means["pos_scale"] == ours.means["pos_scale"]]
+            comparisons.append(Comparison(ours, (same_scale or matching)[0]))
+    return comparisons
