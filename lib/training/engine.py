@@ -4,13 +4,14 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+import numpy as np
 import torch
 from torch import nn
 from torch.backends import cudnn
 from tqdm import tqdm
 
 from lib.runtime.notices import hides_progress
-from lib.runtime.ranks import data_parallel, on_first_rank
+from lib.runtime.ranks import data_parallel, on_first_rank, rank
 from lib.training.crops import Batch
 from lib.training.optimizers import learning_rate, update_average
 from lib.training.state import Training
@@ -58,6 +59,8 @@ def _take_step(run: Training, compute_losses: nn.Module, batches: Mapping[str, B
     """Update the weights of each current task on its batch, and then their moving average."""
     model, recipe, tasks = run.model, run.recipe, run.current_tasks
     model.train()
+    # Layers such as dropout use the global generator. A seed for each step makes a resumed run repeat them.
+    torch.manual_seed(np.random.default_rng([recipe.seed, 10, run.step, rank()]).integers(2**63))
     terms = compute_losses(tasks, batches, run.step)
     loss = torch.stack(list(terms.values())).sum()
 

@@ -37,6 +37,7 @@ def resume(printed):
     assert step >= 3, printed
     assert printed.count(f"stopped at step {step};") == 1, printed
     assert "or evaluate run/last_model.pth" in printed
+    assert os.path.exists("run/curves.png")
     return step, train_base_model.main(
         ["--resume=run/last_model.pth", f"--train_iter={step + 2}", "--nworkers=0"]
     )

@@ -1,6 +1,7 @@
 """All training scripts resume by the same rules."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -59,3 +60,34 @@ def test_copying_a_detector_replaces_no_model(base_weights, tmp_path, capsys):
     options = ["--init_weights=fast", "--train_iter=0", "--out_dir=log"]
     assert "log already contains a model" in fails_with(train_contours.main, options, capsys)
     assert model.read_bytes() == base_weights.read_bytes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_ids", [True, False])
+@pytest.mark.usefixtures("real_loading", "no_verdict")
+def test_a_run_is_not_resumed_into_the_folder_of_another_run(has_ids, capsys):
+    main, options = RUNS["adapt"]
+    for folder, rate in (("a", 0.01), ("b", 0.02)):
+        main([*options.split(), f"--out_dir={folder}", f"--lr={rate}"])
+        if not has_ids:  # as up to version 2.0.0
+            state = torch.load(f"{folder}/last_model.pth")
+            del state["run_id"]
+            torch.save(state, f"{folder}/last_model.pth")
+    shutil.copy("a/last_model.pth", "b/copied.pth")
+    Path("shared").mkdir()
+    shutil.copy("b/best_model.pth", "shared")
+    before = {path: path.read_bytes() for path in Path().rglob("*.*")}
+    attempts = [["--resume=a/last_model.pth", f"--out_dir={folder}"] for folder in ("b", "shared")]
+    for argv in attempts + has_ids * [["--resume=b/copied.pth"]]:
+        assert "contains another run" in fails_with(main, [*argv, "--train_iter=2"], capsys)
+    assert {path: path.read_bytes() for path in Path().rglob("*.*")} == before
+    assert main(["--resume=b/copied.pth", "--out_dir=a", "--train_iter=2"]).step == 2  # a backup of that run
+
+
+@pytest.mark.slow
+def test_a_composite_is_validated_on_another_folder():
+    write_scenes("other", make_scenes("depth", 5)[2:])
+    argv = f"--data_root data --val_data_root other --extra */depth {SHORT}".split()
+    data = train_optflow_composite_model.main(argv).data
+    assert (len(data.train_set), len(data.scored_set)) == (2, 3)
+    assert {file.resolve().parts[-3] for each in data.scored_set.extras for file in each.files} == {"other"}

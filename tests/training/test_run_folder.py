@@ -20,6 +20,8 @@ def plot_training(log, metric):
 
 def test_a_validation_renders_the_curves(tmp_path, rendered_figures):
     folder = RunFolder(tmp_path, {}, {"step": 0}, "asa", is_new=True)
+    folder.log(1, {"loss": 0.6})
+    (tmp_path / "curves.png").unlink()  # A run that is killed after its first log line has curves.
     folder.log(1, {"loss": 0.5})
     assert not (tmp_path / "curves.png").exists()
     folder.log(1, {"score": 0.9, "val_asa": 0.9, "val_mean_iou": float("nan")})
