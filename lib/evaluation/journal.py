@@ -107,7 +107,8 @@ def open_journal(out_dir: Path, record: Mapping[str, Any], *, resume: bool, over
     for path in (*present, *(out_dir / PICTURES).iterdir()):
         if path in present or path.name.startswith(starts):
             path.unlink()
-    if present:  # Otherwise, the table is that of a training run in the same folder.
+    # Otherwise, the table will be replaced, is the dataset itself, or belongs to a training run.
+    if "data_root" in earlier.get("options", {}) and "data_root" not in record["options"]:
         (out_dir / PAIR_TABLE).unlink(missing_ok=True)
     _write_record(out_dir, record)
     return Journal(out_dir, record)
