@@ -51,7 +51,7 @@ def main(argv: Sequence[str] | None = None) -> Path:
 
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(__doc__, usage=USAGE, examples=EXAMPLES)
-    add_options(parser, "head", without_init="its weights are random", n_steps=8000, out_dir="log_head")
+    add_options(parser, "head", without_init="its weights are random", n_steps=6000, out_dir="log_head")
     return parser
 
 

@@ -39,7 +39,7 @@ class SamHead(nn.Module):
     apart, and the colors place their boundaries.
     """
 
-    WIDTHS = (24, 40, 64)  # channels at the `STAGE_STRIDES`
+    WIDTHS = (48, 80, 128)  # channels at the `STAGE_STRIDES`
     N_PIXEL_CHANNELS = 16  # hidden channels at the resolution of the outputs
     N_FEATURES = 10  # dimension of the embedding, in which different objects are about 1 apart
     EMBEDDING_WEIGHT = 90.0  # among the pixel features

@@ -29,6 +29,7 @@ SHORTENED = {
     "train_base_model": _TRAINING,
     "train_optflow_composite_model": f"{_TRAINING} {_SPLITS}",
     "train_contours": "--train_iter 1 --nworkers 0",
+    "train_head": "--train_iter 1 --nworkers 0",
     "train_propagation": "--n_clips 1 --train_iter 1",
     "train_clicks": "--n_scenes 2 --train_iter 1",
     "eval_base_model": "--nworkers 0 --limit 1",
