@@ -40,7 +40,7 @@ class LabelMap:
         self._run_starts = np.flatnonzero(self.starts_run)
         stored, lengths = flat[self._run_starts], np.diff(self._run_starts, append=flat.size)
         self._run_labels = renumber(stored.astype(np.int64))
-        self.labels = np.repeat(self._run_labels, lengths).reshape(labels.shape)
+        self.labels: np.ndarray = np.repeat(self._run_labels, lengths).reshape(labels.shape)
         self.numbers = label_of_regions(self._run_labels, stored)
         self.sizes = self._sum_runs(lengths).astype(np.int64)
         self.image_rgb = image_rgb
