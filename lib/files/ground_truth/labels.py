@@ -2,68 +2,66 @@
 
 import atexit
 import logging
-import os
 import re
 import shutil
 import tempfile
 import zipfile
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
-from os.path import abspath, basename, dirname, join
+from os.path import abspath, dirname, join
 from pathlib import Path
 
 import numpy as np
+from scipy.sparse import coo_array
 
 from lib.files.gdal import VECTOR_SUFFIXES, is_geotiff
 from lib.files.ground_truth.annotation_files import (
     DRAWN_SUFFIXES,
-    SUPERPIXEL,
     DrawnImage,
     lay_on_top,
     read_annotations,
+)
+from lib.files.ground_truth.assignment import (
+    LABEL_PLACES,
+    assign_constraints,
+    assign_keyframes,
+    assign_truth,
+    has_content,
 )
 from lib.files.ground_truth.label_maps import (
     LOSSY_SUFFIXES,
     LabelMapFile,
     is_natural_image,
     is_pickled,
-    own_folders,
     read_label_map,
 )
 from lib.files.ground_truth.meaning import Decision, Label, Labelled
 from lib.files.ground_truth.vector_files import VectorFile
 from lib.files.images import is_image, read_stored
 from lib.files.marks import SOFTWARE, mark_of, read_mark
-from lib.files.pairing.first_frames import claim_first_frames
-from lib.files.pairing.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD, without_kinds
+from lib.files.pairing.kinds import LABEL_WORD, without_kinds
 from lib.files.pairing.listing import NAME, list_below
-from lib.files.pairing.mask_folders import find_other_videos
 from lib.files.pairing.places import (
     NUMBER,
     UNPACKED,
     Claim,
-    ask_to_choose,
     claim_files,
     folder_of,
     is_pattern,
     list_files,
-    without_shared_start,
 )
-from lib.files.pairing.rule import Match, Rule, log_pairs, pair_files
-from lib.files.pairing.sequences import list_other_images
-from lib.files.pairing.shifts import describe_shift, describe_two_readings
+from lib.files.pairing.rule import Rule, pair_files
 from lib.files.reading import named_errors
-from lib.files.text import read_text
 from lib.runtime.defaults import VOID
-from lib.runtime.errors import InputError, count_text, missing_path
+from lib.runtime.errors import InputError, missing_path
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-LABEL_PLACES = "label_places"  # The name of a parameter of `FolderDataset`.
+_UNKNOWN_SIZE = 2048, 2048  # pixels on which shapes are compared if their file does not state the size
 
 GEOJSON = ".geojson"
 PICKLED = "holds pickled Python objects, which are never loaded"
@@ -91,7 +89,8 @@ def find_labels(
     several of its files match one image. The message then lists the value of `parameter` for each file.
     """
     claims = _list_claims(images, places, is_truth=is_truth, parameter=parameter)
-    return _assign_labels(images, claims, is_truth=is_truth, are_frames=are_frames, parameter=parameter)
+    assign = assign_truth if is_truth else assign_constraints
+    return assign(images, claims, are_frames=are_frames, parameter=parameter)
 
 
 def find_keyframe_labels(
@@ -121,21 +120,23 @@ def find_keyframe_labels(
     previews = [
         each
         for each in others
-        if isinstance(each.content, LabelMapFile)
-        and each.file.parent in folders
-        and is_natural_image(each.file, read_label_map(each.file, is_named=True))
+        if isinstance(each.content, LabelMapFile) and each.file.parent in folders and _is_preview(each.file)
     ]
     if pair_files(frames, previews).keys() <= pair_files(frames, outputs).keys():  # The masks displace them.
         outputs, others = outputs + previews, [claim for claim in others if claim not in previews]
-    is_stated = corrections is not None
     found: Labelled = defaultdict(list)
     for claims in (others, outputs):
-        assigned = _assign_labels(
-            frames, claims, is_truth=True, are_frames=True, are_keyframes=True, keeps_listed=is_stated
-        )
-        for frame, labels in assigned.items():
+        for frame, labels in assign_keyframes(frames, claims, keeps_listed=corrections is not None).items():
             found[frame] += labels
     return dict(found)
+
+
+def _is_preview(file: Path) -> bool:
+    """Return True for a file that shows an image. In a lossy format, that cannot be read as labels."""
+    try:
+        return is_natural_image(file, read_label_map(file, is_named=True))
+    except InputError:
+        return file.suffix.lower() in (*LOSSY_SUFFIXES, ".webp")
 
 
 def _list_claims(
@@ -184,14 +185,14 @@ def find_labels_near(images: Collection[Path], files: Iterable[Path], *, are_fra
     claims: list[Claim] = []
     for part, n_enough in zip(parts, (len(images), 1, 1), strict=True):
         claims += _make_claims(read_files(part, is_truth=True), images)
-        paired = pair_files(images, list(filter(_has_content, claims)))
+        paired = pair_files(images, list(filter(has_content, claims)))
         if len(paired) >= n_enough:
             break
     vector_files = [VectorFile(file) for file in polygons if not is_unedited_output(file)]
     for image, match in pair_files(images, _make_claims(vector_files, images)).items():
         if image not in paired:
             claims += match.claims
-    return _assign_labels(images, claims, is_truth=True, are_frames=are_frames, parameter=LABEL_PLACES)
+    return assign_truth(images, claims, are_frames=are_frames)
 
 
 def find_label_maps(
@@ -259,173 +260,8 @@ def _make_claims(
     return claims
 
 
-def _has_content(claim: Claim) -> bool:
-    """Return False for an image that an annotation file lists without any shape."""
-    return not isinstance(claim.content, DrawnImage) or bool(claim.content.shapes)
-
-
 def _path_without_suffix(file: Path) -> str:
     return join(folder_of(file), file.stem)
-
-
-def _pair_labels(
-    images: Collection[Path],
-    claims: Sequence[Claim],
-    *,
-    is_truth: bool,
-    are_frames: bool,
-    are_keyframes: bool,
-    parameter: str,
-) -> dict[Path, Match]:
-    """Pair images with labels, and check their numbers."""
-    others = list_other_images(images, {claim.file for claim in claims})
-    known = [*images, *others]
-    if are_frames and not is_truth:
-        pairs = pair_files(images, claims, others=others, by_order=True, is_one_video=True)
-    elif are_keyframes:  # Sources do not compete, except for single files in one folder.
-        pairs, sources = {}, defaultdict(list)
-        for claim in claims:
-            sources[dirname(claim.place) if Path(claim.place) == claim.file else claim.place].append(claim)
-        for source in sources.values():
-            for image, match in pair_files(known, source, is_one_video=True).items():
-                pairs.setdefault(image, Match([], match.rule)).claims.extend(match.claims)
-    else:
-        pairs = pair_files(known, claims)
-    if doubt := describe_two_readings(known, pairs, parameter):
-        raise InputError(doubt)
-    if (is_truth or not are_frames) and (shift := describe_shift(known, claims, pairs)):
-        advice = "renumber them; if equal numbers belong together, remove the annotations without an image"
-        hint = "; extract_frames.py numbers frames from 0, as CVAT and SAM 2 do" if are_frames else ""
-        raise InputError(f"{shift}; {advice}{hint}")
-    if are_frames:  # Of visible/1.png and thermal/1.png, the first is the frame.
-        channels = {image for image in pairs if CHANNEL_WORD.search(image.parent.name)}
-        taken = {pairs[image].claims[0] for image in pairs.keys() - channels}
-        images = [image for image in images if image not in channels or pairs[image].claims[0] not in taken]
-    return {image: pairs[image] for image in images if image in pairs}
-
-
-def _assign_labels(
-    images: Collection[Path],
-    claims: Sequence[Claim],
-    *,
-    is_truth: bool,
-    are_frames: bool,
-    are_keyframes: bool = False,
-    keeps_listed: bool = False,
-    parameter: str = LABEL_PLACES,
-) -> Labelled:
-    """Return the labels of each image, and log where they are. Labels of several sources are combined."""
-    parent = os.path.commonpath([folder_of(image) for image in images])
-    found: Labelled = {}
-    image_of: dict[Claim, Path] = {}
-    matched: set[Claim] = set()
-    has_other_forms = False
-    # This holds the format and the location of each file, for the log.
-    described: dict[Path, tuple[str, str]] = {}
-    if are_frames:
-        claims = claim_first_frames(images, claims)
-    pairs = _pair_labels(
-        images,
-        claims,
-        is_truth=is_truth,
-        are_frames=are_frames,
-        are_keyframes=are_keyframes,
-        parameter=parameter,
-    )
-    advice = f"if they are objects of this video, list each folder in `{parameter}`"
-    advice += ", and give `corrections`" if are_keyframes else ""
-    used = set(filter(_has_content, claims))
-    if pairs and (are_keyframes or (are_frames and not is_truth)):
-        used -= find_other_videos(pairs, advice, keeps_listed=keeps_listed)
-    for image, (listed, rule) in pairs.items():
-        if not (image_claims := [claim for claim in listed if claim in used]):
-            continue
-        matched.update(image_claims)
-        priorities = {
-            claim: _format_priority(claim.content, image, is_truth=is_truth) for claim in image_claims
-        }
-        has_other_forms |= len(set(priorities.values())) > 1
-        image_claims = [claim for claim in image_claims if priorities[claim] == min(priorities.values())]
-        image_claims.sort(key=lambda claim: (claim.place, len(claim.content.file.stem), claim.content.file))
-        found[image], pairs[image] = [claim.content for claim in image_claims], Match(image_claims, rule)
-        files = {label.file for label in found[image]}
-        has_several_formats = len({claim.path for claim in image_claims}) < len(files)
-        sources = defaultdict(list)  # Files of the same format and folder are parts of one annotation.
-        for claim in image_claims:
-            file, other = claim.content.file, image_of.setdefault(claim, image)
-            if other != image:
-                both = " and ".join(sorted(os.path.relpath(each, parent) for each in (image, other)))
-                text = f"{file.name} matches both; give the folder of only one of them"
-                raise InputError(f"the images {both} have the same name, and {text}")
-            described[file] = claim.content.kind, _describe_folder(dirname(claim.path), image, parent)
-            sources[claim.place, described[file], file.suffix * has_several_formats].append(file)
-        if len({place for place, *_ in sources}) < len(sources):
-            raise ask_to_choose(image, sources.values(), images, parameter)
-        # The other images have the same kinds of files, so only the first one is checked.
-        is_first = len(found) == 1 and parameter in (LABEL_PLACES, "within")
-        # By number, the masks of several objects must share their folder or their name.
-        n_folders, n_names = len({file.parent for file in files}), len({file.stem for file in files})
-        is_mixed = rule is Rule.NUMBER and len(sources) == 1 and min(n_folders, n_names) > 1
-        if is_mixed or (is_first and any(map(_are_alternatives, sources.values()))):
-            raise ask_to_choose(image, [[label.file] for label in found[image]], images, parameter)
-    if found:
-        counts = Counter(described.values())
-        texts = (f"{count} {kind}{'s' * (count > 1)} {where}" for (kind, where), count in counts.items())
-        others = f"; `{parameter}` selects the other forms of this export" if has_other_forms else ""
-        logger.info("labels: %s%s", ", ".join(texts), others)
-        log_pairs({image: pairs[image] for image in found})
-    unmatched = [claim for claim in claims if claim not in matched and claim in used]
-    if unmatched and is_truth:
-        first, count = unmatched[0], count_text(len(unmatched), "annotation")
-        entry = f"{basename(first.image_paths[0])} in " if first.image_paths else ""
-        remedy = f"rename them, or select them with `{parameter}`"
-        if are_keyframes and first.file.name in {claim.file.name for claim in matched}:
-            remedy = advice  # The name fits a frame, so the folder was taken for another video.
-        elif are_keyframes:
-            remedy = f"name each like its frame, as in 00000{first.content.file.suffix}"
-        text = "skipped %s without a matching image, such as %s%s; %s"
-        logger.warning(text, count, entry, first.content.file, remedy)
-    return found
-
-
-def _describe_folder(folder: str, image: Path, parent: str) -> str:
-    """Describe a folder of labels for the log, by the most informative name in its path."""
-    names, _ = without_shared_start(folder, parent)
-    informative = next(filter(LABEL_WORD.search, names), (names or [basename(folder)])[0])
-    return "next to the images" if folder == folder_of(image) else f"in {informative}"
-
-
-def _are_alternatives(files: Sequence[Path]) -> bool:
-    """Return True if the first two label maps both have several objects in the pixels that they share.
-
-    A class map and an instance map overlap in this way, and the user must choose one of them. Masks of single
-    objects do not, and are combined instead.
-    """
-    if len(files) == 1 or NUMBER.search(files[0].stem) or files[0].suffix.lower() in DRAWN_SUFFIXES:
-        return False
-    with suppress(InputError, ValueError):  # Errors are reported when the labels are read.
-        maps = [np.ma.filled(read_label_map(file), 0) for file in files[:2]]
-        return all(len(np.unique(labels[np.minimum(*maps) > 0])) > 1 for labels in maps)
-    return False
-
-
-def _format_priority(label: Label, image: Path, *, is_truth: bool) -> int:
-    """Return the priority of a label file if a tool exports several forms; the lowest value is used.
-
-    Instance maps come first, followed by class maps, other files and visualizations. If superpixels were
-    annotated in CVAT, the class map is the ground truth, because each superpixel is still an instance.
-    """
-    exports = (
-        folder
-        for folder in label.file.parents[: len(own_folders(label.file, image))]
-        if folder.name in ("SegmentationClass", "SegmentationObject")
-    )
-    folder = next(exports, label.file.parent)
-    class_list = folder.parent / "labelmap.txt"
-    if is_truth and folder.name == "SegmentationClass" and class_list.is_file():
-        return 1 - 2 * (SUPERPIXEL in read_text(class_list))
-    is_visualization = label.file.suffix.lower() in LOSSY_SUFFIXES or folder.name.lower() in IMAGE_WORDS
-    return {"SegmentationObject": 0, "SegmentationClass": 1}.get(folder.name, 3 if is_visualization else 2)
 
 
 def read_files(paths: Collection[Path], *, is_truth: bool = False, strict: bool = False) -> list[Label]:
@@ -493,9 +329,9 @@ def read_labels(
     `size` is (H, W) of the image. `image` is its file, if it has one, and supplies the georeference and the
     EXIF orientation.
 
-    Each numbered label map, such as `a.0.png`, is a separate annotation. All other files are combined into
-    one annotation, in which objects are numbered from 1, smaller objects cover larger ones, and 0 is the
-    background.
+    Each numbered label map, such as `a.0.png`, is a separate annotation, and so is an entry of an annotation
+    file that repeats another. All other files are combined into one annotation, in which objects are numbered
+    from 1, smaller objects cover larger ones, and 0 is the background.
     """
     read = []
     for parts in split_annotations(labels):
@@ -506,11 +342,33 @@ def read_labels(
 
 def split_annotations(labels: Sequence[Label]) -> list[list[Label]]:
     """Return the files of each annotation of an image; see `read_labels`."""
-    annotations: dict[str, list[Label]] = defaultdict(list)
+    annotations: dict[str | int, list[Label]] = defaultdict(list)
     for label in labels:
         number = NUMBER.search(label.file.stem)
-        annotations[number[0] if number and isinstance(label, LabelMapFile) else ""].append(label)
+        if number and isinstance(label, LabelMapFile):
+            annotations[number[0]].append(label)
+        else:
+            idx = 0
+            while any(_repeats(label, other) for other in annotations[idx]):
+                idx += 1
+            annotations[idx].append(label)
     return list(annotations.values())
+
+
+def _repeats(label: Label, other: Label) -> bool:
+    """Return True if one file lists an image twice, or if two annotation files outline the same objects."""
+    if not isinstance(label, DrawnImage) or not isinstance(other, DrawnImage):
+        return False
+    if label.file == other.file and label.images == other.images:
+        return True
+    size = (int(label.size[0]), int(label.size[1])) if all(label.size) else _UNKNOWN_SIZE
+    first, second = (np.ma.filled(each.read(size, None).labels, 0) for each in (label, other))
+    if first.shape != second.shape:
+        return False
+    overlaps = coo_array((np.ones(first.size), (first.ravel(), second.ravel()))).toarray()
+    areas, other_areas = overlaps.sum(axis=1)[1:], overlaps.sum(axis=0)[1:]
+    n_coinciding = np.sum(3 * overlaps[1:, 1:] > areas[:, None] + other_areas)  # Their IoU is above 0.5.
+    return bool(2 * n_coinciding > min(np.count_nonzero(areas), np.count_nonzero(other_areas)))
 
 
 def _read_with_void(

@@ -2,7 +2,8 @@
 
 import json
 import logging
-from collections.abc import Collection, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -13,12 +14,12 @@ from typing import Any
 import numpy as np
 import shapely
 
-from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, import_rasterio, read_georeference
+from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, Georeference, import_rasterio, read_georeference
 from lib.files.ground_truth.stored_labels import Shape, StoredLabels
-from lib.files.images import read_place
+from lib.files.images import read_image_shape, read_place
 from lib.files.reading import named_errors
 from lib.files.text import read_json
-from lib.runtime.errors import need
+from lib.runtime.errors import InputError, need
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
@@ -60,27 +61,46 @@ class VectorFile:
         labels, layer = np.zeros(size, np.int32), self.read_layer(image)
         with named_errors(self.file, self.kind):
             for each in [georeference, PIXELS] if is_georeferenced else [PIXELS, georeference]:
-                corners = each.place(np.array([[0, 0], [0, size[0]], [size[1], 0], size[::-1]]))
-                found = layer.tree.query(shapely.box(*corners.min(axis=0), *corners.max(axis=0)))
+                found = layer.tree.query(_footprint(each, size))
                 polygons, numbers = layer.tree.geometries[found], layer.numbers[found]
                 order = np.lexsort([found, -shapely.area(polygons), ~np.isin(numbers, list(below))])
                 if numbered := [(polygons[idx], numbers[idx]) for idx in order]:
                     rasterize(numbered, out=labels, transform=rasterio.Affine(*each.transform))
                 if labels.any():
                     return StoredLabels(labels, layer.shapes)
-        log_once(
-            logger,
-            self.file,
-            "%s has no polygon inside %s, and other images may be affected; check the coordinate systems",
-            self.file,
-            image,
-        )
         return StoredLabels(labels, layer.shapes)
+
+    def misses(self, image: Path) -> bool:
+        """Return True if the file has polygons, and all of them lie outside an image."""
+        tree, size = self.read_layer(image).tree, read_image_shape(image)
+        footprints = [_footprint(each, size) for each in (read_place(image), PIXELS)]
+        return len(tree) > 0 and not tree.query(footprints, predicate="intersects").size
+
+
+def reject_misplaced(labels: Mapping[Path, Sequence[Any]]) -> None:
+    """Raise an InputError for a vector file among the labels of images that misses all of its images.
+
+    One file may be shared by many images, so it need not have a polygon in each.
+    """
+    users = defaultdict(list)
+    for image, own in labels.items():
+        for label in own:
+            if isinstance(label, VectorFile) and image.is_file():  # A frame of a video file has no place.
+                users[label].append(image)
+    for label, images in users.items():
+        if all(map(label.misses, images)):
+            raise InputError(f"{label.file} has no polygon inside {images[0]}; check the coordinate systems")
+
+
+def _footprint(georeference: Georeference, size: tuple[int, int]) -> shapely.Polygon:
+    """Return the bounding box of an image (H, W) in the coordinates of a georeference."""
+    corners = georeference.place(np.array([[0, 0], [0, size[0]], [size[1], 0], size[::-1]]))
+    return shapely.box(*corners.min(axis=0), *corners.max(axis=0))
 
 
 @lru_cache(maxsize=4)
 def _read_layer(file: Path, _changed: int, crs: str | None) -> Layer:
-    """Read the polygons of the first layer that has some, in a CRS.
+    """Read the polygons of the only layer that has some, in a CRS.
 
     `_changed` is the modification time of the file, which invalidates the cache.
     """
@@ -91,6 +111,7 @@ def _read_layer(file: Path, _changed: int, crs: str | None) -> Layer:
     skipped: list[Shape] = []
     layer = Layer(shapely.STRtree([]), np.arange(0), {}, skipped, np.empty(0, object))
     layers = [(idx, name, kind) for idx, (name, kind) in enumerate(pyogrio.list_layers(source)) if kind]
+    first_name = ""
     # Layers of the type "Unknown" may hold any shapes, so they come after those of polygons.
     for idx, name, _ in sorted(layers, key=lambda each: "Polygon" not in each[2]):
         meta, feature_ids, encoded, columns = pyogrio.raw.read(source, layer=idx, return_fids=True)
@@ -102,9 +123,10 @@ def _read_layer(file: Path, _changed: int, crs: str | None) -> Layer:
         is_polygon, is_other = dimensions == 2, np.isin(dimensions, (0, 1))
         skipped += compress(shapes, is_other)
         if is_polygon.any() and layer.shapes:
-            text = "%s has several layers with polygons, so %s is skipped; export it to use it"
-            log_once(logger, ("layers", file, name), text, file, name)
-        elif is_polygon.any():
+            text = f"has several layers with polygons, such as {first_name} and {name}"
+            raise InputError(f"{text}; export the layer that you need, or merge them into one")
+        if is_polygon.any():
+            first_name = name
             # GeoJSON without a CRS should have degrees, but may have pixels, or the CRS of the image.
             has_degrees = (np.abs(shapely.total_bounds(geometries)) <= (180, 90, 180, 90)).all()
             if crs and file_crs and (has_degrees or "4326" not in file_crs):

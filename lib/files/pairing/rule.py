@@ -77,6 +77,13 @@ class Match(NamedTuple):
     rule: Rule
 
 
+class _Alignment(NamedTuple):
+    """The index of the file of each frame, or None, and the rule that found them."""
+
+    indices: Sequence[int | None]
+    rule: Rule
+
+
 _Links = dict[Claim, tuple[list[Path], Rule]]  # the images of each file
 _Groups = Mapping[Path, Sequence[Claim]]  # see `group_claims`
 
@@ -130,9 +137,9 @@ def pair_files(
             _link_by_number(links, videos, groups, ignored, is_strict=not by_order)
         if by_order and are_labels:  # The masks of all objects of a frame have one position.
             groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|(?<=\d)\D+")
-            _link_by_order(links, sequences, groups, ignored, may_be_sparse=True)
+            links |= _link_by_order(links, sequences, groups, ignored, may_be_sparse=True)
         elif by_order:
-            _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
+            links |= _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
     if by_order and are_labels:
         _link_complete_folder(links, list(images), claims)
     found: dict[Path, list[Claim]] = defaultdict(list)
@@ -298,37 +305,70 @@ def _link_by_number(
 
 def _link_by_order(
     links: _Links, videos: list[FrameSequence], groups: _Groups, ignored: set[Path], *, may_be_sparse: bool
-) -> None:
-    """Replace the links of the sequences in which timestamps or positions pair more frames."""
+) -> _Links:
+    """Return new links for the sequences of files in which timestamps or positions pair more frames.
+
+    If the files `may_be_sparse`, they are labels, of which an object may have only some.
+    """
     images_of = {claim: images for claim, (images, _) in links.items()}
     matched = list(match_sequences(videos, groups, images_of, is_strict=False, ignored=ignored))
     # A video file takes the only sequence despite its title, as clip_small.mp4 takes the files of clip.mp4.
     is_forced = not matched and any(is_in_video_file(each.frames[0]) for each in videos)
     if is_forced and len(sequences := find_videos(groups)) == 1:
         matched = [(sequences[0], videos[0])]
-    # Labels of only some frames count like a sequence that has a file for each frame, or else from 0.
-    complete: list[tuple[str, ...]] = []
-    chosen: list[tuple[str, ...]] = []  # the numbers in `complete` that the frames got
+    new_links: _Links = {}
+    complete: tuple[FrameSequence, _Alignment] | None = None  # the latest with a file for each frame
     for files, video in sorted(matched, key=lambda each: -len(each[0].frames)):
-        numbers = [*map(numbers_of, files.frames)]
-        if may_be_sparse and set(numbers) <= set(complete) and len(chosen) == len(video.frames):
-            indices = [*map({number: idx for idx, number in enumerate(numbers)}.get, chosen)]
-        elif is_in_video_file(video.frames[0]):
-            indices, rule = _align_with_video_file([int(frame.name) for frame in video.frames], files.frames)
-            rule = Rule.POSITION if is_forced else rule
-            if may_be_sparse and None in indices:
-                continue
-        else:
-            n_paired = sum(groups[name][0] in links for name in files.frames)
-            indices, rule = align(video.frames, files.frames, n_paired)
-            if len(indices) - indices.count(None) <= max(n_paired, rule is Rule.POSITION):
-                continue  # The position of a single file is not evidence.
-        if None not in indices:
-            complete, chosen = numbers, [numbers[idx] for idx in indices if idx is not None]
-        links |= {claim: ([], rule) for name in files.frames for claim in groups[name]}
-        for frame, idx in zip(video.frames, indices, strict=True):
-            for claim in () if idx is None else groups[files.frames[idx]]:
-                links[claim][0].append(frame)
+        n_paired = sum(groups[name][0] in links for name in files.frames)
+        alignment = (
+            (_match_like(files, video, *complete) if may_be_sparse and complete else None)
+            or _match_video_file(files, video, is_forced=is_forced, needs_all=may_be_sparse)
+            or _match_image_files(files, video, n_paired)
+        )
+        if alignment is None:
+            continue
+        if None not in alignment.indices:
+            complete = files, alignment
+        frames_of = defaultdict(list)
+        for frame, idx in zip(video.frames, alignment.indices, strict=True):
+            frames_of[idx].append(frame)
+        for idx, name in enumerate(files.frames):
+            new_links |= dict.fromkeys(groups[name], (frames_of[idx], alignment.rule))
+    return new_links
+
+
+def _match_like(
+    files: FrameSequence, video: FrameSequence, complete: FrameSequence, alignment: _Alignment
+) -> _Alignment | None:
+    """Pair the labels of some frames as the same numbers are paired in a `complete` sequence."""
+    numbers, known = [*map(numbers_of, files.frames)], [*map(numbers_of, complete.frames)]
+    if not set(numbers) <= set(known) or len(alignment.indices) != len(video.frames):
+        return None
+    index_of = {number: idx for idx, number in enumerate(numbers)}
+    return alignment._replace(
+        indices=[index_of.get(known[idx]) for idx in alignment.indices if idx is not None]
+    )
+
+
+def _match_video_file(
+    files: FrameSequence, video: FrameSequence, *, is_forced: bool, needs_all: bool
+) -> _Alignment | None:
+    """Pair files with the frames of a video file. If it `is_forced`, their titles differ."""
+    if not is_in_video_file(video.frames[0]):
+        return None
+    indices, rule = _align_with_video_file([int(frame.name) for frame in video.frames], files.frames)
+    if needs_all and None in indices:
+        return None
+    return _Alignment(indices, Rule.POSITION if is_forced else rule)
+
+
+def _match_image_files(files: FrameSequence, video: FrameSequence, n_paired: int) -> _Alignment | None:
+    """Pair files with images by timestamp or position, if that finds more than the `n_paired` by name."""
+    if is_in_video_file(video.frames[0]):
+        return None
+    indices, rule = align(video.frames, files.frames, n_paired)
+    n_needed = max(n_paired, rule is Rule.POSITION) + 1  # The position of a single file is not evidence.
+    return _Alignment(indices, rule) if len(indices) - indices.count(None) >= n_needed else None
 
 
 def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequence[Claim]) -> None:
