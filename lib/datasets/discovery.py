@@ -19,7 +19,7 @@ from lib.files.gdal import VECTOR_SUFFIXES
 from lib.files.ground_truth.annotation_files import DRAWN_SUFFIXES, read_annotations
 from lib.files.ground_truth.label_folders import find_label_folders
 from lib.files.ground_truth.label_maps import LabelMapFile, is_edge_map, is_field_of_view
-from lib.files.ground_truth.label_problems import ANNOTATE_FRAMES, describe_unreadable, warn_of_copies
+from lib.files.ground_truth.label_problems import ANNOTATE_FRAMES, describe_unreadable, reject_copies
 from lib.files.ground_truth.labels import (
     GEOJSON,
     Label,
@@ -110,7 +110,7 @@ def discover_samples(
     except InputError as error:
         if find_ground_truth(folder) is not None:
             raise InputError("this is the layout of BSDS500; give the folder as `bsds_root`") from error
-        raise InputError(f"{error}; {USE_A_TABLE}") from error
+        raise InputError(f"{error} ({USE_A_TABLE})") from error
     videos = videos_of(labels) if are_frames else by_frame(find_videos(labels))
     videos = {image: videos[image] for image in labels}
     samples = _add_videos(samples, videos, folder, reader, are_frames=are_frames)
@@ -264,7 +264,7 @@ def _find_labeled_images(
         _report_lacking(images, found, files, label_places, advice if are_frames else "")
     if stacks:
         logger.warning("skipped %s: %s", count_text(len(stacks), "TIFF stack"), advise_extraction(stacks[0]))
-    warn_of_copies(found)
+    reject_copies(found, label_places)
     return found
 
 
@@ -397,7 +397,7 @@ def _list_nearby_annotations(root: Path) -> Iterator[Path]:
     """List the label folders and annotation files next to a folder such as `images` or `images/train`."""
     root = Path(os.path.abspath(root))
     for folder in (root, root.parent):
-        words = set(re.findall(r"[a-z]+", folder.name.lower()))
+        words = set(re.findall(r"[a-z]+", folder.name.lower())) - {"dir"}
         if words and words <= IMAGE_WORDS | PARTS.keys():
             for entry in list_visible(folder.parent):
                 is_label_folder = entry.is_dir() and entry != folder and LABEL_WORD.search(entry.name)

@@ -68,9 +68,11 @@ def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
     """Warn of doubtful ground truth in a sample of each dataset.
 
     Returns the largest mean area of superpixels, in pixels, at which the objects of a typical image are
-    resolved, and whether unlabeled pixels seem to count as a class.
+    resolved, and whether unlabeled pixels seem to count as a class. For strokes, that raises an
+    InputError, unless an option states what the labels mean.
     """
     spixel_areas, scribbled = [], []  # of the images with objects
+    n_with_strokes = 0
     for name, dataset in datasets.items():
         indices, empty = range(0, len(dataset), math.ceil(len(dataset) / _N_SURVEYED)), []
         for image in map(dataset.__getitem__, indices):
@@ -83,8 +85,10 @@ def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
             is_object = (labels != background) & (labels != VOID)
             spixel_areas.append(_resolving_area(labels, is_object))
             extra = [] if image.extra is None else [fill_holes(image.extra)]
-            if all(_are_samples(is_object, labels == background, each) for each in (image.image_rgb, *extra)):
+            is_background = labels == background
+            if all(_are_samples(is_object, is_background, each) for each in (image.image_rgb, *extra)):
                 scribbled.append((image.name, background))
+                n_with_strokes += _are_strokes(is_object)
         if empty:
             text = "%d of %d checked images in %s have no object, such as %s; check their ground truth"
             logger.warning(text, len(empty), len(indices), name, empty[0])
@@ -92,10 +96,17 @@ def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
     if is_sparse:
         name, unlabeled = scribbled[0]
         text = (
-            "the ground truth of %s looks like scribbles or sample polygons, which do not reach the "
-            "boundaries of the objects; if the label %d means unlabeled, give `ignore_label` %d"
+            f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
+            f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
+            f"{unlabeled}"
         )
-        logger.warning(text, name, unlabeled, unlabeled)
+        options = (
+            getattr(each, key, None) for each in datasets.values() for key in ("ignore_label", "background")
+        )
+        # Wide shapes may also be complete masks of objects that differ only in their texture or motion.
+        if 2 * n_with_strokes > len(scribbled) and all(option is None for option in options):
+            raise InputError(f"{text}; if the masks are complete, give it an unused label such as -1")
+        logger.warning("%s", text)
     return statistics.median(spixel_areas or [math.inf]), is_sparse
 
 
@@ -129,9 +140,7 @@ def _are_samples(is_object: np.ndarray, is_background: np.ndarray, channels: np.
     on_outline, nearby = gradient[is_outline].mean(), gradient[is_near].mean()
     if on_outline > _MIN_EDGE_RATIO * nearby:
         return False
-    max_width = math.ceil(_MAX_SCRIBBLE_WIDTH * min(is_object.shape))
-    is_wide = maximum_filter(minimum_filter(is_object, max_width + 1), max_width + 1)
-    if is_object.mean() <= _MAX_SCRIBBLE_AREA and 2 * is_wide.sum() <= is_object.sum():
+    if _are_strokes(is_object):
         return True
     # Coarse masks of roads ignore edges too. Unlike samples, nearly all of them run out of the image.
     if 10 * clear_border(is_object).sum() < is_object.sum():
@@ -139,3 +148,10 @@ def _are_samples(is_object: np.ndarray, is_background: np.ndarray, channels: np.
     inside, outside = (channels[is_around & side].mean(axis=0) for side in (is_object, is_background))
     is_alike = np.abs(inside - outside) <= _MAX_SAMPLE_CONTRAST * channels[is_around].std(axis=0)
     return bool(is_alike.all() or on_outline < _AVOIDING_RATIO * nearby)
+
+
+def _are_strokes(is_object: np.ndarray) -> bool:
+    """Return True if the objects (H, W) are sparse, and mostly thin."""
+    max_width = math.ceil(_MAX_SCRIBBLE_WIDTH * min(is_object.shape))
+    is_wide = maximum_filter(minimum_filter(is_object, max_width + 1), max_width + 1)
+    return bool(is_object.mean() <= _MAX_SCRIBBLE_AREA and 2 * is_wide.sum() <= is_object.sum())

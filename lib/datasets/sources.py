@@ -9,7 +9,7 @@ import numpy as np
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
 from lib.files.values import read_bands
 from lib.pipeline.preprocessing.flow import FrameFlow
-from lib.pipeline.preprocessing.holes import warn_of_holes
+from lib.pipeline.preprocessing.holes import reject_markers
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.points import check_points
 from lib.runtime.defaults import Region
@@ -74,8 +74,8 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     inputs = Inputs(
         image, mask, **channels, within=within, focus=focus, value_range=reader.value_range, bands=bands
     )
-    if hasattr(extra, "bands") and extra.bands and extra.missing is None:
-        warn_of_holes(inputs.blank(values[..., -len(extra.bands) :]), str(extra.image))
+    if hasattr(extra, "bands") and extra.missing is None:
+        reject_markers(inputs.blank(values), f"the {extra}")
     return inputs
 
 

@@ -84,10 +84,8 @@ def read_by_gdal(
 ) -> StoredImage | None:
     """Read a TIFF file as `lib.files.tiff.read` does; None without a place, nodata or a mask, or rasterio."""
     if find_spec("rasterio") is None:
-        if any(tag in tags for tag in (*GEO_TAGS, NODATA_TAG)):
-            text = (
-                "%s has georeferencing or nodata values, which are ignored in all such files; to use them: %s"
-            )
+        if any(tag in tags for tag in GEO_TAGS):
+            text = "%s has a georeference, which is ignored in all such files; to use it: %s"
             log_once(logger, "no rasterio", text, path, HOW_TO_INSTALL)
         return None
     try:
@@ -217,6 +215,22 @@ def _roles(file: "DatasetReader") -> tuple[list[int], list[int], int | None]:
     return [band for band in file.indexes if band != opacity], colors if len(colors) == 3 else [], opacity
 
 
+def merge_band_masks(values: np.ndarray, is_empty: np.ndarray, *, is_color: bool) -> np.ndarray:
+    """Return the pixels without data, (H, W, 1), given those of each band of `values`, (H, W, C).
+
+    Where only some bands hold nodata, that value is clipped in place, so that it does not widen their range.
+    It stays if it `is_color`, as 0 is in pure red.
+    """
+    is_masked = is_empty.all(axis=2, keepdims=True) | ~np.isfinite(values).all(axis=2, keepdims=True)
+    if values.dtype != np.uint8 and not is_color:
+        for band, is_missing in zip(np.moveaxis(values, 2, 0), np.moveaxis(is_empty, 2, 0), strict=True):
+            is_gap = is_missing & ~is_masked[..., 0]
+            if is_gap.any():
+                known = band[~is_missing]
+                band[is_gap] = band[is_gap].clip(known.min(), known.max()) if known.size else 0
+    return is_masked
+
+
 def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | None = None) -> StoredImage:
     """Read gray values or colors with their alpha channel, masked where there is no data."""
     check_bands(bands, file.count)
@@ -231,14 +245,8 @@ def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | Non
         is_empty |= np.moveaxis(file.read_masks(chosen, window=part), 0, -1) == 0
         if opacity:  # GDAL ignores it beside nodata
             is_empty |= file.read(opacity, window=part)[..., None] == 0
-    is_masked = is_empty.all(axis=2, keepdims=True) | ~np.isfinite(values).all(axis=2, keepdims=True)
-    # Where only some bands hold nodata, that value must not widen their range, unless it is a pure color.
-    if values.dtype != np.uint8 and (file.nodata != 0 or (bands and list(chosen) != colors)):
-        for band, is_missing in zip(np.moveaxis(values, 2, 0), np.moveaxis(is_empty, 2, 0), strict=True):
-            is_gap = is_missing & ~is_masked[..., 0]
-            if is_gap.any():
-                known = band[~is_missing]
-                band[is_gap] = band[is_gap].clip(known.min(), known.max()) if known.size else 0
+    is_color = file.nodata == 0 and not (bands and list(chosen) != colors)
+    is_masked = merge_band_masks(values, is_empty, is_color=is_color)
     if bands is None and file.colorinterp[0].name == "palette":
         palette = np.zeros((2**16, 3), dtype=np.uint8)
         for index, color in file.colormap(1).items():

@@ -14,6 +14,7 @@ from lib.files import pillow
 from lib.files.gdal import (
     NODATA_TAG,
     ORIENTATION_TAG,
+    merge_band_masks,
     read_by_gdal,
     read_converted,
     read_georeference,
@@ -87,7 +88,7 @@ def read(
             else:
                 return read_converted(path, bands, window)
             if pixels is None:
-                return _read_by_pillow(path, page, bands)  # which is upright
+                return _mask_nodata(_read_by_pillow(path, page, bands), page)  # which is upright
             if (whole or stack) and nodata is not None:  # without GDAL
                 pixels = np.ma.MaskedArray(pixels, pixels.astype(np.float32) == np.float32(nodata))
             stored = describe_pixels(page, pixels)
@@ -96,6 +97,7 @@ def read(
             elif not whole:
                 stored = choose_default_bands(page, stored)
             stored = stored._replace(pixels=turn(stored.pixels, page.tags.valueof(ORIENTATION_TAG)))
+            stored = stored if whole or stack else _mask_nodata(stored, page)
         if is_default:
             warn_of_unused_bands(path, n_alike if has_pages_as_bands else page.samplesperpixel, stored)
         white = None if is_palette else _white_of(page)
@@ -230,6 +232,20 @@ def _decode_window(page: TiffPage, window: Region) -> np.ndarray:
             pixels[top : top + block.shape[1], left : left + block.shape[2], plane] = block[0]
     rows, cols = map(slice, start - first * sides, stop - first * sides)
     return pixels[rows, cols].reshape(*stop - start, -1)
+
+
+def _mask_nodata(stored: StoredImage, page: TiffPage) -> StoredImage:
+    """Mask the pixels of an upright image that hold the nodata value of their page, as GDAL does."""
+    if (nodata := page.tags.valueof(NODATA_TAG)) is None:
+        return stored
+    pixels = np.array(stored.pixels)
+    values = pixels[..., :-1] if stored.has_opacity else pixels
+    if page.photometric == PHOTOMETRIC.PALETTE and not has_lookup_table(page):
+        values = turn(page.asarray()[..., None], page.tags.valueof(ORIENTATION_TAG))
+    with np.errstate(over="ignore"):
+        is_empty = values.astype(np.float32) == np.float32(nodata)
+    is_masked = merge_band_masks(values, is_empty, is_color=float(nodata) == 0)
+    return stored._replace(pixels=np.ma.MaskedArray(pixels, np.broadcast_to(is_masked, pixels.shape)))
 
 
 def _read_by_pillow(path: Path, page: TiffPage, bands: Bands | None) -> StoredImage:

@@ -286,6 +286,11 @@ def _select_files(files: Sequence[Path], video: FrameSequence) -> list[Path]:
     """Return the files that are named after a video, such as hall_0001.flo, or all files if none is."""
     words = partial(words_of, kinds=FRAME_OR_EXTRA_WORD)
     folder, title, stems = words(video.name), words(video.title), original_names(files)
+    # An image pair has one flow, which is named after the pair: 00004_flow.flo for 00004_img*.ppm.
+    if len(video.frames) <= 2 and (pair := _numbers_in(title)):
+        numbers = [_numbers_in(words(stem)) for stem in stems]
+        if all(len(each) == len(pair) for each in numbers) and (pair in numbers or _are_pairs(video, files)):
+            return [file for file, own in zip(files, numbers, strict=True) if own == pair]
     n_numbers = len(words(original_names(video.frames)[0])) - len(title)
     if len(files) > 1 and all(
         len(each) > 1 and abs(each[-1] - each[-2]) == 1 for each in read_numbers(stems)
@@ -298,6 +303,15 @@ def _select_files(files: Sequence[Path], video: FrameSequence) -> list[Path]:
         if not titles.isdisjoint(names):  # The files belong to the other videos in the folder of the frames.
             return []
     return [file for file, name in zip(files, names, strict=True) if own in (None, name)]
+
+
+def _numbers_in(words: Sequence[str]) -> list[str]:
+    return [word for word in words if word.isdecimal()]
+
+
+def _are_pairs(video: FrameSequence, files: Sequence[Path]) -> bool:
+    """Return True if a folder holds several videos, so that a file of another number is not for this one."""
+    return len(set(videos_of(video.frames, files).values())) > 1
 
 
 def _in_order(files: Sequence[Path]) -> list[Path]:

@@ -1,19 +1,21 @@
-"""Reject stored optical flow that fits its frames clearly better if a usual mistake is undone.
+"""Reject stored optical flow that its frames contradict, or that fits better if a usual mistake is undone.
 
 Flow is (H, W, 2) float32, (dy, dx) in pixels, and frames are (H, W) gray values from 0 to 255.
 """
 
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 import numpy as np
+from PIL import Image
 from scipy.ndimage import map_coordinates
 
 from lib.files.videos import Video, show_frame
 from lib.optflow.archive import FlowArchive
 from lib.optflow.files import FlowFiles
 from lib.pipeline.preprocessing.contrast import VideoContrast
-from lib.pipeline.preprocessing.resampling import fit_flow
+from lib.pipeline.preprocessing.resampling import fit_flow, resize_flow
 from lib.runtime.errors import InputError
 
 _N_CHECKED_FRAMES = 5  # per video, each with both of its neighbors
@@ -26,6 +28,22 @@ _NOISE = 1.0  # gray values that are added to each warping error, so that two go
 _MAX_ERROR_RATIO = 0.75
 _MAX_REMAINDER = 0.9  # of the error without any flow; a flow that leaves more explains no motion
 
+# Flow may be stored for another resolution, divided by 20 as for FlowNet, or in the 64ths of KITTI.
+_FACTORS = 1 / 64, 1 / 20, 1 / 8, 1 / 4, 1 / 2, 2, 4, 8, 20
+_MAX_SCALED_RATIO = 0.6  # Estimates fall short of fast motion, so another scale must fit much better.
+# A frame can contradict flow that moves this fraction of its pixels by more than this many pixels, and only
+# by a warping error of more gray values than this.
+_MIN_JUDGED_AREA, _MIN_JUDGED_SPEED, _MIN_CONTRADICTION = 0.01, 1, 5
+# A Lucas-Kanade estimate on frames of this longer side must leave less than this fraction of that error. On
+# DAVIS 2016 and SBI2015, it does for 1 of 1,400 correct flows, and for most flows of other videos.
+_ESTIMATED_SIDE, _MAX_ESTIMATED_RATIO = 240, 0.55
+_COARSE_SIZE, _MIN_CORRELATION = (
+    (16, 12),
+    0.5,
+)  # Frames of one scene correlate more, at this width and height.
+
+FramePair = tuple[np.ndarray, np.ndarray, np.ndarray]  # a flow, its frame, and the frame that it leads to
+
 # These matrices multiply the vectors. The first two give the stored flow and no flow.
 _SWAP = np.array([[0, 1], [1, 0]])
 _TRANSFORMS = np.stack([np.eye(2), np.zeros((2, 2)), -np.eye(2), _SWAP, -_SWAP])
@@ -37,19 +55,20 @@ _MISTAKES = (
 )
 
 
-def reject_wrong_flow(stored: FlowArchive | FlowFiles, video: Video) -> None:
-    """Raise `InputError` if the flow of a video is late, reversed or misordered, or has swapped channels.
+def reject_wrong_flow(stored: FlowArchive | FlowFiles, video: Video, *, are_adjacent: bool = True) -> None:
+    """Raise `InputError` if flow is late, reversed, misordered, swapped, scaled, or that of another video.
 
-    Only a few frames are compared. A video file is decoded completely to reach them.
+    The last two need frames that `are_adjacent`. Only a few frames are compared. A video file is decoded
+    completely to reach them.
     """
     mistake = None
     with suppress(InputError):  # An unusable file is reported when its frame is segmented.
-        mistake = _find_mistake(stored, video)
+        mistake = _find_mistake(stored, video, are_adjacent=are_adjacent)
     if mistake:
         raise InputError(f"{stored.path} does not match the motion in {video.name}: {mistake}")
 
 
-def _find_mistake(stored: FlowArchive | FlowFiles, video: Video) -> str | None:
+def _find_mistake(stored: FlowArchive | FlowFiles, video: Video, *, are_adjacent: bool) -> str | None:
     """Describe the mistake in the forward or the backward flow; None if there is none."""
     with_flow = [
         idx for idx in range(len(video)) if isinstance(stored, FlowArchive) or any(stored.own_files(idx))
@@ -78,7 +97,75 @@ def _find_mistake(stored: FlowArchive | FlowFiles, video: Video) -> str | None:
             return f"the backward flow is numbered in reverse order, from the last frame; {advice}"
         if min(undone) < min(_MAX_ERROR_RATIO * own, _MAX_REMAINDER * zero):
             return f"the {direction} flow fits clearly better {_MISTAKES[np.argmin(undone)]}"
+        pairs = [
+            (flows[idx][..., channels], frames[idx], frames[idx + step])
+            for idx in sorted(checked)
+            if are_adjacent and idx + step in frames and flows[idx][..., channels].any()
+        ]
+        if factors := _find_better_scale(pairs):
+            text = f"the {direction} flow fits clearly better when it is multiplied by {factors}"
+            return f"{text}; store it in pixels of its own resolution"
+        n_contradicting = sum(_contradicts(*pair) for pair in pairs)
+        if 2 * n_contradicting > len(pairs):
+            return (
+                f"{n_contradicting} of {len(pairs)} checked frames contradict the {direction} flow, so it "
+                "may belong to another video; give `flow` without a path to estimate it"
+            )
     return None
+
+
+def are_related(frame: np.ndarray, other: np.ndarray) -> bool:
+    """Return True if two frames show one scene. No flow leads across a shot change or to another image."""
+    if frame.shape != other.shape:
+        return False
+    first, second = (
+        np.asarray(Image.fromarray(np.float32(each)).resize(_COARSE_SIZE, Image.Resampling.BOX))
+        for each in (frame, other)
+    )
+    first, second = first - first.mean(), second - second.mean()
+    return bool(np.sum(first * second) > _MIN_CORRELATION * np.linalg.norm(first) * np.linalg.norm(second))
+
+
+def _find_better_scale(pairs: Sequence[FramePair]) -> str | None:
+    """Return the factor with which flow fits most of its frames clearly better, or None."""
+    if not pairs:
+        return None
+    height, width = pairs[0][1].shape
+    scales = {f"{factor:g}": (factor, factor) for factor in _FACTORS}
+    scales |= {
+        "the size of the frames": (height, width),
+        "half the size of the frames": (height / 2, width / 2),
+    }
+    ratios = {}
+    for name, scale in scales.items():
+        transforms = np.stack([np.eye(2), np.zeros((2, 2)), np.diag(scale)])
+        errors = np.array([_measure_errors(*pair, transforms) for pair in pairs])
+        own, zero, scaled = errors.T
+        is_better = (scaled < _MAX_SCALED_RATIO * own) & (scaled < _MAX_SCALED_RATIO * zero)
+        if 2 * is_better.sum() > len(pairs):
+            ratios[name] = scaled.sum() / own.sum()
+    return min(ratios, key=ratios.__getitem__, default=None)
+
+
+def _contradicts(flow: np.ndarray, frame: np.ndarray, other: np.ndarray) -> bool:
+    """Return True if flow explains the pixels that it moves no better than no flow, but an estimate does.
+
+    The estimate protects correct flow in foliage and in large jumps, which no flow explains well.
+    """
+    is_moving = np.abs(flow).max(axis=2, keepdims=True) > _MIN_JUDGED_SPEED
+    if is_moving.mean() < _MIN_JUDGED_AREA or not are_related(frame, other):
+        return False
+    own, zero, *wrong = _measure_errors(flow * is_moving, frame, other)
+    if own <= max(_MAX_REMAINDER * zero, _MAX_ERROR_RATIO * np.mean(wrong), _MIN_CONTRADICTION):
+        return False
+    from skimage.registration import optical_flow_ilk  # It takes time to load, and is rarely needed.
+
+    factor = math.ceil(max(frame.shape) / _ESTIMATED_SIDE)
+    small = (np.asarray(Image.fromarray(np.float32(each)).reduce(factor)) / 255 for each in (frame, other))
+    estimate = resize_flow(np.dstack(optical_flow_ilk(*small, radius=10, num_warp=3)), frame.shape[:2])
+    rows, cols = pixels = _STEP * np.array(is_moving[::_STEP, ::_STEP, 0].nonzero())
+    warped = map_coordinates(other, pixels + estimate[rows, cols].T, order=1, mode="nearest")
+    return bool(min(zero, np.abs(warped - frame[rows, cols]).mean() + _NOISE) < _MAX_ESTIMATED_RATIO * own)
 
 
 def _fits_in_reverse_order(
@@ -111,12 +198,14 @@ def _read_frames(video: Video, indices: Collection[int]) -> dict[int, np.ndarray
     return dict(zip(sorted(indices), grays, strict=False))
 
 
-def _measure_errors(flow: np.ndarray, frame: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Return the warping error of the moving pixels for each of `_TRANSFORMS`; zeros if too few move."""
-    is_moving = np.abs(flow[::_STEP, ::_STEP]).max(axis=2) > _MIN_SPEED
+def _measure_errors(
+    flow: np.ndarray, frame: np.ndarray, other: np.ndarray, transforms: np.ndarray = _TRANSFORMS
+) -> np.ndarray:
+    """Return the warping error of the moving pixels for each of `transforms`; zeros if too few move."""
+    is_moving = np.abs(flow[::_STEP, ::_STEP]).max(axis=2) * np.abs(transforms).max() > _MIN_SPEED
     rows, cols = pixels = _STEP * np.array(is_moving.nonzero())
     if len(rows) < _MIN_MOVING or frame.shape != other.shape:
-        return np.zeros(len(_TRANSFORMS))
-    targets = pixels + _TRANSFORMS @ flow[rows, cols].T  # (n_transforms, 2, n_pixels)
+        return np.zeros(len(transforms))
+    targets = pixels + transforms @ flow[rows, cols].T  # (n_transforms, 2, n_pixels)
     warped = map_coordinates(other, targets.swapaxes(0, 1), order=1, mode="nearest")
     return np.abs(warped - frame[rows, cols]).mean(axis=1) + _NOISE

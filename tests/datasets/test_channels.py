@@ -18,7 +18,7 @@ from lib.datasets.channels import (
 )
 from lib.datasets.constraints import find_known_in_frames
 from lib.datasets.folder import FolderDataset
-from lib.datasets.sources import measure_channels
+from lib.datasets.sources import Sources, measure_channels, read_inputs
 from lib.files.images import read_mask
 from lib.files.pairing.places import leave_out_files
 from lib.runtime.errors import InputError
@@ -127,8 +127,8 @@ def test_folders_tell_photos_of_one_name_apart(tmp_path, caplog):
     write(depth / "0.npy", VALUES)
     (depth / "night/0.npy").unlink()
     (depth / "day/0.npy").unlink()
-    assert [extra.files for extra in find_channels(images, [str(depth)])] == 2 * [[depth / "0.npy"]]
-    assert "0.npy is used for several images" in caplog.text
+    with pytest.raises(InputError, match=r"0\.npy matches both .*day.* and .*night"):
+        find_channels(images, [str(depth)])
 
 
 def test_channels_in_front_of_the_pixels(tmp_path):
@@ -138,11 +138,23 @@ def test_channels_in_front_of_the_pixels(tmp_path):
 
 
 @pytest.mark.parametrize("far", [1e10, 65_504, -9999])
-def test_a_sky_without_depth_is_reported(tmp_path, caplog, far):
-    logged.clear()
+def test_a_sky_without_depth_is_rejected(tmp_path, far):
     values = np.where(np.arange(20)[:, None] < 5, far, VALUES / 1000)
-    ChannelFiles(tmp_path / "a.jpg", [write(tmp_path / "a.npy", values)]).read(SHAPE)
-    assert float(re.search(r"a\.npy is (\S+), which is far from its other values", caplog.text)[1]) == far
+    extra = ChannelFiles(tmp_path / "a.jpg", [write(tmp_path / "a.npy", values)])
+    with pytest.raises(InputError, match="`extra_missing`") as error:
+        read_inputs(Sources(np.zeros(SHAPE, np.uint8), extra=extra))
+    assert (
+        float(re.search(r"a\.npy is (\S+), which is far from its other values", str(error.value))[1]) == far
+    )
+
+
+@pytest.mark.parametrize("name", ["a.png", "a.npy"])
+def test_the_zeros_of_a_depth_camera_are_holes_unless_another_marker_is_stated(tmp_path, name):
+    depth = np.uint16(np.where(np.arange(20)[:, None] < 5, 0, 800 + np.indices(SHAPE)[1]))
+    np.save(tmp_path / name, depth) if name.endswith("npy") else Image.fromarray(depth).save(tmp_path / name)
+    holes, zeros = (ChannelFiles(tmp_path / "a.jpg", [tmp_path / name], missing=each) for each in (None, -1))
+    np.testing.assert_array_equal(np.isnan(holes.read(SHAPE)[..., 0]), depth == 0)
+    np.testing.assert_array_equal(zeros.read(SHAPE)[..., 0], depth)
 
 
 def test_channels_lie_beside_their_photos(photos, tmp_path):

@@ -261,3 +261,32 @@ def test_the_classifier_takes_a_table():
     open_table("split,image,ground_truth", "train,a.png,train.png", "test,b.png,test.png")
     ious = classify_superpixels.main(["data/b.png", "--data_root=data/samples.csv", "--spixel_size=4"])
     assert min(ious.values()) > 0.9
+
+
+@pytest.mark.parametrize(
+    ("files", "inset", "n_annotations"),
+    [("aa", 1, 2), ("ab", 1, 2), ("ab", 12, 1)],
+    ids=["twice", "two files", "parts"],
+)
+def test_a_coco_image_that_was_annotated_twice_has_two_annotations(files, inset, n_annotations):
+    save("data/images/cell.png", make_quadrants(*SHAPE)[0])
+    contents = {name: {"images": [], "annotations": []} for name in files}
+    for idx, name in enumerate(files):
+        left = 4 + inset * idx
+        contents[name]["images"].append({"id": idx, "file_name": "cell.png", "height": 32, "width": 48})
+        contents[name]["annotations"].append(
+            {"image_id": idx, "segmentation": [[left, 4, 22, 4, 22, 20, left, 20]]}
+        )
+        Path(f"data/{name}.json").write_text(json.dumps(contents[name]))
+    dataset = FolderDataset(Path("data"))
+    assert [labels.max() for labels in dataset[0].annotations] == n_annotations * [3 - n_annotations]
+    assert_equal(dataset, reopen(dataset))
+
+
+def test_polygons_outside_their_image_are_rejected():
+    pytest.importorskip("pyogrio")
+    save_images("a")
+    polygon = {"type": "Polygon", "coordinates": [[[500, 500], [600, 500], [600, 600], [500, 500]]]}
+    Path("data/a.geojson").write_text(json.dumps({"type": "Feature", "properties": {}, "geometry": polygon}))
+    with pytest.raises(InputError, match="has no polygon inside"):
+        open_table("image,ground_truth", "a.png,a.geojson")

@@ -64,7 +64,7 @@ def test_a_selected_band_is_not_transparency(tmp_path, name, bands, extra_band):
     else:
         write_geotiff(path, values, alpha="yes")
     np.testing.assert_array_equal(ImageReader().read(path).find_valid(), values[3] > 0)
-    sources = Sources(path, ImageReader(bands=bands), extra=ChannelFiles(path, [], (extra_band,)))
+    sources = Sources(path, ImageReader(bands=bands), extra=ChannelFiles(path, [], (extra_band,), missing=-1))
     inputs = read_inputs(sources, with_bands=True)
     assert inputs.valid is None
     np.testing.assert_array_equal(inputs.image.colors, np.dstack(values[np.subtract(bands or (1, 2, 3), 1)]))

@@ -151,15 +151,31 @@ def test_places_of_other_formats(tmp_path):
     assert read_georeference(tmp_path / "a.png").transform == tuple(UTM["transform"])[:6]
 
 
+@pytest.mark.parametrize("compress", ["none", "lzw"])
+@pytest.mark.parametrize(("dtype", "nodata"), [(np.uint8, 0), (np.uint16, 0), (np.float32, -9999)])
+def test_nodata_is_the_same_without_rasterio(path, monkeypatch, dtype, nodata, compress):
+    values = make_bands(1 if compress == "lzw" else 3, dtype)
+    values[:4], values[6, :, 0] = nodata, nodata
+    write_geotiff(path, values, nodata=nodata, compress=compress)
+    expected = ImageReader().read(path)
+    monkeypatch.setitem(sys.modules, "rasterio", None)
+    image = ImageReader().read(path)
+    np.testing.assert_array_equal(image.has_data, expected.has_data)
+    np.testing.assert_array_equal(image.colors[image.has_data], expected.colors[image.has_data])
+
+
 def test_without_rasterio(path, monkeypatch, caplog):
     values = make_bands(1, np.uint8)
+    values[0] = 3
     write_geotiff(path, values, nodata=3, **UTM)
     assert is_geotiff(path)
     monkeypatch.setitem(sys.modules, "rasterio", None)
     for _ in range(2):
-        np.testing.assert_array_equal(ImageReader().read(path).colors[..., 0], values[..., 0])
+        image = ImageReader().read(path)
+        np.testing.assert_array_equal(image.colors[..., 0], values[..., 0])
+    np.testing.assert_array_equal(image.has_data, values[..., 0] != 3)
     (message,) = caplog.messages
-    assert "a.tif has georeferencing or nodata values, which are ignored" in message
+    assert "a.tif has a georeference, which is ignored" in message
     assert message.endswith("pip install rasterio pyogrio")
     with pytest.raises(InputError, match="need rasterio: pip install rasterio pyogrio"):
         to_label_geotiff(np.zeros((2, 3), int))

@@ -303,3 +303,9 @@ def test_numpy_scalars_give_the_same_labels():
     numbers = np.uint8(200), np.float16(20), np.uint8(3), np.float32(1)
     found = superpixels(image, *numbers, start_label=np.uint8(0), mask=mask, channel_axis=np.int8(-1))
     np.testing.assert_array_equal(found, expected)
+
+
+@pytest.mark.parametrize("shape", [(40, 48, 31), (40, 48, 103), (103, 40, 48)])
+def test_a_tensor_with_many_bands_needs_its_channel_axis(shape):
+    with pytest.raises(InputError, match="set channel_axis=0"):
+        superpixels(torch.rand(shape), 4)

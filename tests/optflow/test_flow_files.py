@@ -262,11 +262,37 @@ def test_inconsistent_flow_gets_a_warning(tmp_path, caplog, backward, cause):
     assert cause in caplog.text
 
 
-def test_flow_of_another_video_gets_a_warning(tmp_path, frames, caplog):
-    for idx in range(2):
+@pytest.mark.parametrize("n_files", [2, 3])
+def test_flow_of_another_video_is_rejected(tmp_path, frames, n_files):
+    for idx in range(n_files):
         write_flow(tmp_path / f"flow/{idx}.npy", 5, 5)
-    flows_of_images(frames, FlowSettings("medium", [tmp_path / "flow"]))
-    assert "does not match the motion in clip" in caplog.text
+    with pytest.raises(InputError, match=r"contradict the forward flow.*`flow` without a path"):
+        flows_of_images(frames, FlowSettings("medium", [tmp_path / "flow"]))
+
+
+@pytest.mark.parametrize("factor", [1 / 20, 1 / 2, 2, 1 / np.array(SHAPE)])
+def test_flow_of_another_scale_is_rejected(tmp_path, factor):
+    write_frames(tmp_path / "clip", [frame[:42, :60] for frame in translated_frames(3, 2, 4)])
+    for idx in range(2):
+        write_flow(tmp_path / f"flow/{idx}.npy", *np.multiply(factor, (2, 4)))
+    with pytest.raises(InputError, match="fits clearly better when it is multiplied by"):
+        flows_of_images(sorted((tmp_path / "clip").iterdir()), FlowSettings("medium", [tmp_path / "flow"]))
+
+
+def test_each_image_pair_gets_the_flow_of_its_number(tmp_path):
+    for pair in (1, 2, 3):
+        for idx, frame in enumerate(translated_frames(2, 0, pair), 1):
+            Image.fromarray(frame[:42, :60]).save(tmp_path / f"{pair:05}_img{idx}.ppm")
+        write_flow(tmp_path / f"flow/{pair:05}_flow.npy", 0, pair)
+    images, settings = sorted(tmp_path.glob("*img1.ppm")), FlowSettings("medium", [tmp_path / "flow"])
+    assert [flow.files[0].stem[:5] for flow in flows_of_images(images, settings)] == [
+        "00001",
+        "00002",
+        "00003",
+    ]
+    (tmp_path / "flow/00003_flow.npy").unlink()
+    with pytest.raises(InputError, match="holds the flow of other videos"):
+        flows_of_images(images[2:], settings)
 
 
 def test_inverted_flow_moves_with_the_object():

@@ -279,14 +279,15 @@ def test_a_few_images_without_objects_are_named(caplog):
 
 
 @pytest.mark.parametrize("unlabeled", [0, 3])
-def test_scribbles_give_a_warning(unlabeled, caplog):
+def test_scribbles_are_rejected_unless_an_option_states_their_meaning(unlabeled):
     for idx, name in enumerate("ab"):
         is_object, strokes = binary_blobs(128, 0.35, rng=idx), np.full((128, 128), unlabeled)
         for stroke in (np.s_[20:24, 10:70], np.s_[60:120, 90:94]):
             strokes[stroke] = 1 + is_object[stroke]
         write_objects(name, is_object, strokes)
-    prepare()
-    assert f"give `ignore_label` {unlabeled}" in caplog.text
+    with pytest.raises(InputError, match=f"give `ignore_label` {unlabeled}"):
+        prepare()
+    assert len(prepare(ignore_label=-1).train_set) == 1
 
 
 @pytest.mark.parametrize("kind", ["vessels", "cells"])

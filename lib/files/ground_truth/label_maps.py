@@ -33,6 +33,7 @@ _MIN_ISLANDS = 4  # of background within one object, in a mask that may be inver
 _NPY_HEADER_BYTES = 64  # A .npy file states its data type within this many bytes.
 
 _MAX_COLORS = 1000  # A file with more colors is a natural image rather than a label map.
+_FLAT_SIDE, _MAX_RIPPLE = 5, 16  # Within this many pixels, a class in a JPEG file varies less than this.
 
 CUT_OUT = "cut-out of an image"  # The web demo writes this into the header of its cut-outs.
 _MIN_TEXTURED = (
@@ -98,7 +99,7 @@ def read_label_map(file: Path, size: tuple[int, int] | None = None, *, is_named:
     black and white mask. In a cut-out of an image, the opaque pixels are one object.
 
     Raises `InputError` for any other content, and for a file that is far too large for an image of `size`. If
-    a file `is_named` as ground truth, very many colors or a lossy format cause only a warning.
+    a file `is_named` as ground truth, very many colors cause only a warning.
     """
     with named_errors(file, "label map"):
         if file.suffix.lower() == ".npy":
@@ -126,7 +127,7 @@ def read_label_map(file: Path, size: tuple[int, int] | None = None, *, is_named:
             log_once(logger, CUT_OUT, "%s is a cut-out, so its opaque pixels are one object", file)
             return (opacity_of(stored.pixels)[..., 0] > 0.5).astype(np.int32)
         if stored.is_lossy:
-            return _threshold_lossy_mask(stored, file, is_named=is_named)
+            return _threshold_lossy_mask(stored)
         labels = _colors_to_labels(np.ma.filled(stored.pixels, 0), stored, file)
         if (
             stored.pixels.shape[2] >= 3
@@ -238,17 +239,20 @@ def looks_inverted(labels: np.ndarray) -> bool:
     return bool(sizes.max() > 0.9 * sizes.sum() and n_islands >= max(_MIN_ISLANDS, n_parts / 3))
 
 
-def _threshold_lossy_mask(stored: StoredImage, file: Path, *, is_named: bool) -> np.ndarray:
+def _threshold_lossy_mask(stored: StoredImage) -> np.ndarray:
     """Return the bright pixels of a JPEG file or similar. Its compression corrupts any other labels."""
     pixels = np.ma.filled(stored.pixels, 0)
-    brightness = (_read_paint(pixels) if stored.has_opacity else pixels).max(axis=2)
-    is_dark = 0 < brightness.max() < 128
-    if is_dark or ((brightness > 31) & (brightness < 224)).mean() > 0.1:
-        problem = "has a lossy format such as JPEG, which corrupts labels; save label maps as PNG"
-        if not is_named:
-            raise InputError(f"{problem}, or select the file with `label_places` to use it as a binary mask")
-        log_once(logger, "lossy", "%s %s; its bright pixels count as one object", file, problem)
-    return (brightness > (brightness.max() / 2 if is_dark else 127)).astype(np.int32)
+    colors = _read_paint(pixels) if stored.has_opacity else pixels
+    brightness = colors.max(axis=2)
+    is_between = (brightness > 31) & (brightness < 224)
+    # A small class shows in flat areas, which neither ringing nor a soft edge has.
+    window = _FLAT_SIDE, _FLAT_SIDE, 1
+    is_flat = (maximum_filter(colors, window) - minimum_filter(colors, window)).max(axis=2) < _MAX_RIPPLE
+    painted = colors[is_flat & (brightness > 31)]
+    has_classes = painted.size > 0 and np.ptp(painted, axis=0).max() > 4 * _MAX_RIPPLE
+    if 0 < brightness.max() < 128 or is_between.mean() > 0.1 or has_classes:
+        raise InputError("has a lossy format such as JPEG, which corrupts labels; save label maps as PNG")
+    return (brightness > 127).astype(np.int32)
 
 
 def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np.ndarray:

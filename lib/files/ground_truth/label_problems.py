@@ -1,6 +1,6 @@
 """Explain why a dataset lacks ground truth, and name the label files that exist twice."""
 
-import logging
+import filecmp
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -17,8 +17,7 @@ from lib.files.pairing.kinds import LABEL_WORD
 from lib.files.pairing.listing import NAME, list_visible
 from lib.files.pairing.places import claim_files, folder_of, list_files
 from lib.files.pairing.rule import pair_files
-
-logger = logging.getLogger(__name__)
+from lib.runtime.errors import InputError
 
 ANNOTATE_FRAMES = (
     "annotate about ten frames from several videos, or segment without training: the pretrained fast_flow "
@@ -95,25 +94,33 @@ def _find_reason(file: Path, *, is_named: bool) -> str:
     return "has an unsupported format; export label maps as PNG or TIFF, or see docs/training.md"
 
 
-def warn_of_copies(labels: Labelled) -> None:
-    """Warn of each label file that exists twice, like a.json and a (1).json after a second download."""
+def reject_copies(labels: Labelled, sources: Sequence[str]) -> None:
+    """Raise an InputError if a label file has two versions, like a.json and a (1).json after two downloads.
+
+    The `sources` that the user has named settle it, if they select only one of the two.
+    """
+    is_selected = bool(sources) and all(NAME in source or Path(source).is_file() for source in sources)
     files_of = {image: {label.file for label in each} for image, each in labels.items()}
     used = set().union(*files_of.values())
     folders = {file.parent for file in used}
     versions = defaultdict(set)  # The keys are paths without the mark of a copy.
     for file in (file for folder in folders for file in list_visible(folder)):
-        versions[_original_path(file)].add(file)
-    duplicates = set()
+        if file.is_file():
+            versions[_original_path(file)].add(file)
     for image, own in files_of.items():
         if _COPY_MARK.search(image.name):  # The images themselves are numbered in this way.
             continue
         for file in own:
-            copies = [each for each in versions[_original_path(file)] if each in own or each not in used]
-            if len(copies) > 1:
-                effect = "they are combined" if own.issuperset(copies) else f"only {file.name} is used"
-                duplicates.add((" and ".join(sorted(map(_shown_path, copies))), effect))
-    for paths, effect in sorted(duplicates):
-        logger.warning("the ground truth exists twice, as %s, and %s; delete the outdated one", paths, effect)
+            copies = sorted(
+                each for each in versions[_original_path(file)] if each in own or each not in used
+            )
+            is_settled = is_selected and len(own.intersection(copies)) == 1
+            if not is_settled and not all(filecmp.cmp(file, each, shallow=False) for each in copies):
+                paths = " and ".join(map(_shown_path, copies))
+                raise InputError(
+                    f"the ground truth exists twice, as {paths}; delete the outdated one, or select the "
+                    "other with `label_places`"
+                )
 
 
 def _shown_path(file: Path) -> str:

@@ -20,13 +20,25 @@ VIDEO_SUFFIXES = (
     *(".3gp", ".avi", ".flv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts", ".ogv"),
     *(".ts", ".vob", ".webm", ".wmv"),
 )
-IMAGE_WORDS = {"image", "images", "img", "imgs", "jpegimages", "leftimg8bit", "photo", "photos", "rgb"}
+IMAGE_WORDS = {
+    "image",
+    "images",
+    "img",
+    "img_dir",
+    "imgs",
+    "jpegimages",
+    "leftimg8bit",
+    "photo",
+    "photos",
+    "rgb",
+}
 
-_FRAME = "|".join([*sorted(IMAGE_WORDS), "colou?r", "frames?", "input"])
+_FRAME = "|".join([*sorted(IMAGE_WORDS, reverse=True), "colou?r", "frames?", "input"])
 _DEPTH = "depths?|depthmap|disp|disparity"
 _CHANNEL = f"{_DEPTH}|thermal|infrared|ir|nir"
 _FLOW = "flow|pred|fwd?|bwd?|forward|backward|inv"
-_LABEL = "masks?|labels?|annotations?|gt|ground_?truth|seg|segmentation(?:class|object)?"
+_ANN = r"(?<![^/\\])anno?s?(?:_dir)?(?![^/\\])"  # only as a whole name, because Ann may be a person
+_LABEL = f"masks?|labels?|annotations?|{_ANN}|gt|ground_?truth|seg|segmentation(?:class|object)?"
 
 
 def _whole_word(*kinds: str) -> re.Pattern[str]:
@@ -39,7 +51,9 @@ FRAME_OR_EXTRA_WORD = _whole_word(_FRAME, _CHANNEL, _FLOW)
 VIDEO_WORD = _whole_word("vid(?:eo)?|clip|movie|seq(?:uence)?|scene|shot|take|cam(?:era)?", _FRAME, _LABEL)
 KIND_WORD = _whole_word(_FRAME, _CHANNEL, _FLOW, _LABEL)
 # This also matches parts of words, as in "gtFine_labelIds", so it only suggests ground truth.
-LABEL_WORD = re.compile(r"(?i)mask|label|annot|truth|segment|(?<![a-z])(gt|seg)(?![a-z])|(1st|2nd)_manual")
+LABEL_WORD = re.compile(
+    rf"(?i)mask|label|annot|{_ANN}|truth|segment|(?<![a-z])(gt|seg)(?![a-z])|(1st|2nd)_manual"
+)
 
 
 def without_kinds(name: str, words: re.Pattern[str] = KIND_WORD) -> str:

@@ -19,11 +19,14 @@ _NUMBER = rf"{_MOMENT}|\d+(?:[-.:]\d\d){{2}}(?!\d)|\d+(?:\.\d+)?"
 _NUMBER_WITH_FRACTION = rf"(?:{_MOMENT}|1\d{{9}})[._-]?\d+|{_NUMBER}"
 # These may be a date or a clock time in several numbers; see `mark_clock`.
 _HOUR, _MINUTE = r"(?:[01]\d|2[0-3])", r"[0-5]\d"
-_DATE = r"(?:19|20)\d\d\D?[01]\d\D?[0-3]\d|[0-3]\d\D[0-3]\d\D20\d\d"
+# A date without its century is recognized only before a time with seconds.
+_SHORT_DATE = rf"[12]\d\D?(?:0[1-9]|1[0-2])\D?[0-3]\d(?=\D{_HOUR}(?:\D?{_MINUTE}){{2}}(?!\d))"
+_DATE = rf"(?:19|20)\d\d\D?[01]\d\D?[0-3]\d|[0-3]\d\D[0-3]\d\D20\d\d|{_SHORT_DATE}"
 _AT = r"(?:[\W_]{0,3}|_?T|t|[ _-]at[ _-])"  # In 20240102_t10 and 20240102_img0009, no time follows the date.
 _CLOCK = re.compile(
     rf"(?<!\d)(?P<time>(?P<date>{_DATE})(?:{_AT}{_HOUR}(?:\D?{_MINUTE}){{0,2}})?|1\d{{9}}"
-    rf"|(?P<units>(?:\d+(?:h|min|m)_?)+\d+)|\d\d(?:[-_.: ]{_MINUTE}){{1,2}}|(?!00){_HOUR}(?:{_MINUTE}){{2}})"
+    rf"|(?P<units>(?:(?<=day)\d+[_-])?(?:\d+(?:y|days?|d|h|min|m)[_-]?)+\d+)"
+    rf"|\d\d(?:[-_.: ]{_MINUTE}){{1,2}}|(?!00){_HOUR}(?:{_MINUTE}){{2}})"
     r"(?!\d)(?:s?[-_. ]+\(?(?:f|frame_?)?(?P<counter>\d+))?"
 )
 _TEXT_BEFORE_TIME = re.compile(

@@ -8,6 +8,7 @@ from functools import reduce
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
+from scipy.ndimage import find_objects, label, maximum_filter
 
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 
@@ -19,6 +20,9 @@ _TAIL = 0.005  # fraction of the values at each end that is searched for isolate
 # A value belongs to a structure if this many pixels of a square window with this side reach it. That includes
 # a line of one pixel, and excludes a cluster of 2x2 hot pixels.
 _MIN_STRUCTURE = 5
+# Specks, such as dust in a microscope, widen the range of the other values at least by this factor. Together
+# they cover at most a fraction of the area, and each spans at most a fraction of the longer side.
+SPECK_RATIO, _MAX_SPECK_AREA, _MAX_SPECK_SIDE = 3, 0.03, 0.25
 _N_FRAMES = 50  # A video keeps the range of this many frames.
 
 
@@ -37,8 +41,10 @@ def join_contrasts(parts: Iterable[tuple[Contrast, ...]]) -> tuple[Contrast, ...
     """Return the contrast of several frames or tiles together, whose range includes all of theirs."""
     joined = []
     for of_band in zip(*filter(None, parts), strict=False):
-        lows, highs, *others, margins, scene_lows, scene_highs = zip(*of_band, strict=True)
-        scene = float(np.mean(margins)), min(scene_lows), max(scene_highs)
+        lows, highs, *others, margins, scene_lows, scene_highs, clean_lows, clean_highs = zip(
+            *of_band, strict=True
+        )
+        scene = float(np.mean(margins)), min(scene_lows), max(scene_highs), min(clean_lows), max(clean_highs)
         joined.append(Contrast._make([min(lows), max(highs), *np.median(others, axis=1).tolist(), *scene]))
     return tuple(joined)
 
@@ -64,16 +70,54 @@ class VideoContrast:
 def _measure_channels(channels: np.ndarray, valid: np.ndarray | None, enough: float) -> Contrast:
     """Measure channels (H, W, C) together. If their quantiles span `enough`, these are the range."""
     values, differences = _sample(channels, valid)
-    low, lower_quartile, upper_quartile, high = _quantiles(values, _TAIL, 0.25, 0.75, 1 - _TAIL)
-    if high - low < enough:
-        planes = np.moveaxis(channels, 2, 0)
-        low -= _find_excess(reduce(np.minimum, planes), np.less, low, valid)
-        high += _find_excess(reduce(np.maximum, planes), np.greater, high, valid)
+    clean = low, high = _measure_range(channels, values, valid, enough)
+    is_speck = _find_specks(channels, values, valid, (low, high))
+    if is_speck is not None:
+        others = ~is_speck if valid is None else valid & ~is_speck
+        clean = _measure_range(channels, _sample(channels, others)[0], others, enough)
     noise = 0.0
     if differences.size:
         # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
         noise = float(np.minimum(differences, _quantiles(differences, 0.75)).mean()) / 0.93
-    return Contrast(low, high, lower_quartile, upper_quartile, noise, *_measure_margin(values))
+    lower_quartile, upper_quartile = _quantiles(values, 0.25, 0.75)
+    return Contrast(low, high, lower_quartile, upper_quartile, noise, *_measure_margin(values), *clean)
+
+
+def _measure_range(
+    channels: np.ndarray, values: np.ndarray, valid: np.ndarray | None, enough: float
+) -> tuple[float, float]:
+    """Return the range of the structures in channels (H, W, C), of which `values` are a sorted sample."""
+    low, high = _quantiles(values, _TAIL, 1 - _TAIL)
+    if high - low < enough:
+        planes = np.moveaxis(channels, 2, 0)
+        low -= _find_excess(reduce(np.minimum, planes), np.less, low, valid)
+        high += _find_excess(reduce(np.maximum, planes), np.greater, high, valid)
+    return low, high
+
+
+def _find_specks(
+    channels: np.ndarray, values: np.ndarray, valid: np.ndarray | None, extremes: tuple[float, float]
+) -> np.ndarray | None:
+    """Return the small spots (H, W) that lie far outside the other values, with their halos, or None."""
+    low, high = _quantiles(values, _MAX_SPECK_AREA, 1 - _MAX_SPECK_AREA)
+    reach = (extremes[1] - extremes[0]) / SPECK_RATIO
+    if high - low >= reach:
+        return None
+    planes = np.moveaxis(channels, 2, 0)
+    with np.errstate(invalid="ignore"):  # Pixels without data may hold anything.
+        excess = np.maximum(
+            reduce(np.maximum, planes) - np.float32(high), np.float32(low) - reduce(np.minimum, planes)
+        )
+    spots, n_spots = label((excess > (high - low) / 2) & (True if valid is None else valid), np.ones((3, 3)))
+    is_speck = np.zeros(n_spots + 1, bool)
+    is_speck[spots[excess > reach]] = True
+    is_speck[0] = False
+    boxes = find_objects(spots * is_speck[spots])
+    sides = [side.stop - side.start for box in boxes if box for side in box]
+    if not sides or max(sides) > _MAX_SPECK_SIDE * max(spots.shape):
+        return None
+    with_halos = maximum_filter(is_speck[spots], _MIN_STRUCTURE)
+    return with_halos if (~with_halos if valid is None else valid & ~with_halos).any() else None
 
 
 def _measure_margin(values: np.ndarray) -> tuple[float, float, float]:

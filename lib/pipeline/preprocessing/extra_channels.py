@@ -10,7 +10,7 @@ from torch import nn
 from lib.networks.inputs import InputScales, check_channel_count
 from lib.pipeline.preprocessing.false_color import collapse_gray, warn_if_color_mapped
 from lib.pipeline.preprocessing.flow import check_flow, check_flow_channels
-from lib.pipeline.preprocessing.holes import warn_of_holes
+from lib.pipeline.preprocessing.holes import reject_markers
 from lib.pipeline.preprocessing.image import Picture, as_array
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.masks import fill_invalid
@@ -60,7 +60,7 @@ def add_channels(
         check_channel_count(model, values.shape[2])
     warn_if_color_mapped(values, "`extra`")
     if scales.extra_missing is None:
-        warn_of_holes(values, "`extra`")
+        reject_markers(values, "`extra`")
     sampled = values[::_SAMPLE_STEP, ::_SAMPLE_STEP]
     for idx, channel in enumerate(np.moveaxis(sampled, -1, 0)):
         measured = channel[np.isfinite(channel)].astype(np.float64)

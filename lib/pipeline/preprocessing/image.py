@@ -1,6 +1,5 @@
 """An image with its extra channels, mask and constraints: the validated input of the pipeline."""
 
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -174,7 +173,7 @@ def to_channels_last(image: Array) -> np.ndarray:
 
     If both layouts fit, a tensor is read as (C, H, W) and an array as (H, W, C). Raises an InputError, whose
     message lacks a subject, if the image is empty or has more than four channels, or if a tensor has a
-    second or fourth channel that is not an alpha channel.
+    second or fourth channel that is not an opaque alpha channel.
     """
     pixels = drop_leading_axes(as_array(image), 3)
     if pixels.ndim == 2:
@@ -184,8 +183,11 @@ def to_channels_last(image: Array) -> np.ndarray:
             is_channels_first = len(pixels) <= _MAX_CHANNELS
         else:  # The fourth band of an array (4, H, W), as rasterio reads it, is usually not alpha.
             is_channels_first = len(pixels) in (1, 3) and pixels.shape[2] > _MAX_CHANNELS
-        if is_channels_first and len(pixels) in (2, 4) and pixels.size:
-            _check_alpha(pixels)
+        if is_channels_first and len(pixels) in (2, 4) and pixels.size and not _is_opaque(pixels[-1]):
+            raise InputError(
+                f"has the shape {pixels.shape}; pass depth or other channels as `extra`, and a batch of gray "
+                f"images as (B, 1, H, W); if its last channel is alpha, pass an array (H, W, {len(pixels)})"
+            )
         if is_channels_first:
             pixels = np.moveaxis(pixels, 0, -1)
     if pixels.size == 0 or pixels.ndim != 3 or pixels.shape[2] > _MAX_CHANNELS:
@@ -230,20 +232,3 @@ def own_copy(pixels: np.ndarray, source: object) -> np.ndarray:
 def _is_opaque(alpha: np.ndarray) -> bool:
     """Return True if all values of a channel are the alpha of an opaque pixel."""
     return float(alpha.max()) in OPAQUE_VALUES and bool(alpha.min() == alpha.max())
-
-
-def _check_alpha(channels: np.ndarray) -> None:
-    """Check that the last of two or four channels (C, H, W) is alpha, and not depth or a batch entry.
-
-    Most pixels of an alpha channel are opaque or fully transparent. Because that is also true of some sparse
-    images, such a channel is accepted with a warning.
-    """
-    alpha = channels[-1]
-    if _is_opaque(alpha):
-        return
-    advice = "pass depth or other channels as `extra`, and a batch of gray images as (B, 1, H, W)"
-    opaque = float(alpha.max())
-    if opaque not in OPAQUE_VALUES or np.isin(alpha, (0, opaque)).mean() <= 0.5:
-        text = f"has the shape {channels.shape}, but its last channel does not look like alpha"
-        raise InputError(f"{text}; {advice}; if it is alpha, pass an array (H, W, {len(channels)})")
-    warnings.warn(f"the last channel of a tensor {channels.shape} is read as alpha; {advice}", stacklevel=2)

@@ -1,6 +1,5 @@
 """Resize extra channels, optical flow and label maps. Missing values (NaN) never spread to measured ones."""
 
-import logging
 from collections.abc import Callable
 
 import numpy as np
@@ -8,19 +7,12 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
+from lib.pipeline.preprocessing.holes import mask_zeros
 from lib.runtime.errors import InputError, size_text
-from lib.runtime.notices import log_once
-
-logger = logging.getLogger(__name__)
 
 # Networks round the sides of their input to a multiple of 8 to 32, which changes its aspect ratio a little.
 _ASPECT_TOLERANCE = 0.03
 _FLOW_STRIDE = 8  # RAFT and its successors pad frames to a multiple of this number
-
-# Maps with another aspect ratio are stretched, within limits. A KITTI frame that is resized to a square is
-# distorted by a factor of 3.3. If one side equals that of the image, a large difference suggests a crop.
-_MAX_STRETCH, _MAX_STRETCH_OF_ONE_SIDE = 4.0, 1.15
-_MIN_STRETCHED_SIDE = 8  # pixels; a smaller array is more likely to have its axes in another order
 
 
 def resize_measured(
@@ -121,7 +113,7 @@ def fit_extra(
     Raises
     ------
     InputError
-        If `values` are not numbers, have another layout, or look rotated or cropped.
+        If `values` are not numbers, have another layout, or have another aspect ratio.
     """
     found = f"{values.dtype} of shape {values.shape}"
     while values.ndim > 3 and len(values) == 1:
@@ -130,7 +122,7 @@ def fit_extra(
         raise InputError(f"{name} must be numbers of shape (H, W), (H, W, C) or (C, H, W), got {found}")
     values = channels_last(values[..., None] if values.ndim == 2 else values, shape)
     _check_alignment(values, shape, name)
-    values = _to_float32(values)
+    values = _to_float32(mask_zeros(values) if missing is None else values)
     if missing is not None:
         values = np.where(values == np.float32(missing), np.nan, values)
     is_smaller = values.shape[0] < shape[0] or values.shape[1] < shape[1]
@@ -151,8 +143,8 @@ def channels_last(values: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
 def fit_flow(flow: np.ndarray, shape: tuple[int, int], *, name: str = "`flow`") -> np.ndarray:
     """Bring optical flow (h, w, 2 or 4), in (dy, dx) pairs, to the size of its frame, as float32.
 
-    Flow that is padded to a multiple of 8 is cropped in the center. Flow of another size is resized, with a
-    warning if that stretches it. Raises an InputError, which uses `name`, if it looks rotated or cropped.
+    Flow that is padded to a multiple of 8 is cropped in the center. Flow of another size is resized. Raises
+    an InputError, which uses `name`, if it has another aspect ratio.
     """
     padded = tuple(side + -side % _FLOW_STRIDE for side in shape)
     if flow.shape[:2] == padded:
@@ -182,23 +174,18 @@ def has_aspect_ratio(size: tuple[int, ...], shape: tuple[int, ...]) -> bool:
 
 
 def _check_alignment(values: np.ndarray, shape: tuple[int, int], name: str) -> None:
-    """Warn if channels (h, w, C) must be stretched to fit their image; raise if that is unsafe."""
+    """Raise an InputError if channels (h, w, C) have another aspect ratio than their image.
+
+    They may have been stretched or cropped, and resizing a crop would move all of its edges.
+    """
     size = values.shape[:2]
     if has_aspect_ratio(size, shape):
         return
     sizes = f"{name} is {size_text(size)}, but the image is {size_text(shape)}, which is another aspect ratio"
-    scales = np.divide(size, shape)
-    stretch = scales.max() / scales.min()
-    if has_aspect_ratio(size[::-1], shape) and stretch > _MAX_STRETCH_OF_ONE_SIDE:
+    if has_aspect_ratio(size[::-1], shape):
         raise InputError(f"{sizes}; rotate it like the image")
     advice = "if it was cropped or padded, or comes from another camera, register it to the image first"
-    if (
-        stretch > (_MAX_STRETCH_OF_ONE_SIDE if 1 in scales else _MAX_STRETCH)
-        or min(size) < _MIN_STRETCHED_SIDE
-    ):
-        raise InputError(f"{sizes}; if it shows the whole image, resize it to {size_text(shape)}; {advice}")
-    text = "%s. It is resized to the image, which is right if it was computed on a stretched image; %s"
-    log_once(logger, ("stretched", size), text, sizes, advice)
+    raise InputError(f"{sizes}; if it shows the whole image, resize it to {size_text(shape)}; {advice}")
 
 
 def _to_float32(values: np.ndarray) -> np.ndarray:

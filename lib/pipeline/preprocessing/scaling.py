@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
+from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, SPECK_RATIO, measure_contrast
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
@@ -32,6 +32,7 @@ _FLAT_SPAN = 4 / 255  # So does an automatic range that leaves less of the value
 _SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So does a margin of this fraction that leaves less of the rest.
 
 _MIN_SIGNAL = 6  # Quartiles that are this many standard deviations of the noise apart show structure.
+_MIN_HIDDEN = 8  # So does a range of this many, where Gaussian noise alone spans about 6.
 _N_ROWS = 32  # are converted at once, because float64 for all pixels would take 50 bytes per pixel
 
 
@@ -41,8 +42,9 @@ def scale_image(
     """Map the stored values of an image to RGB between black and white.
 
     Without `value_range`, an image of ordinary contrast keeps the range of its bit depth. Any other image is
-    stretched, so that only isolated pixels are clipped and noise is not amplified much. Separate bands are
-    stretched one by one. The mapping is linear, and values are rounded after it.
+    stretched, so that noise is not amplified much. It clips only isolated pixels, and specks that would hide
+    the other structures. Separate bands are stretched one by one. The mapping is linear, and values are
+    rounded after it.
 
     Parameters
     ----------
@@ -68,6 +70,7 @@ def scale_image(
     if value_range is not None and not _is_for_other_bits(image, contrast, value_range):
         _warn_if_blank(image, contrast, value_range)
         return _map_values(image, [value_range])
+    contrast = tuple(map(_without_specks, contrast))
     ranges = [_choose_range(image, each) for each in contrast]
     _report_ranges(image, contrast, ranges)
     return _map_values(image, ranges)
@@ -100,6 +103,14 @@ def check_value_range(value_range: ValueRange | None) -> None:
     if not -math.inf < low < high < math.inf:
         text = f"{low:g} {high:g}: expected two finite numbers, the lower one first"
         raise InputError(text, parameter="value_range")
+
+
+def _without_specks(contrast: Contrast) -> Contrast:
+    """Return the contrast without specks if they hide other structures. Otherwise, they are the objects."""
+    span = contrast.clean_high - contrast.clean_low
+    if _MIN_HIDDEN * contrast.noise < span < (contrast.high - contrast.low) / SPECK_RATIO:
+        return contrast._replace(low=contrast.clean_low, high=contrast.clean_high)
+    return contrast
 
 
 def _choose_range(image: RawImage, contrast: Contrast) -> ValueRange:

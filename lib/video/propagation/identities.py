@@ -20,6 +20,7 @@ from PIL import ImageColor
 from lib.files.ground_truth.label_maps import LabelMapFile, color_key, voc_colors
 from lib.files.ground_truth.stored_labels import Key
 from lib.files.pairing.kinds import words_of
+from lib.runtime.errors import InputError
 from lib.video.propagation.frame_annotations import WHITE, Annotation, name_objects
 
 logger = logging.getLogger(__name__)
@@ -182,7 +183,7 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
         text = "objects with one name or class cannot be told apart between frames, and share a label: %s; %s"
         advice = "give each its own name, or a group_id in labelme"
         logger.warning(text, shorten(", ".join(sorted(merged)), MAX_LINE), advice)
-    _warn_of_equal_values(maps, objects)
+    _reject_equal_values(maps, objects)
     return objects
 
 
@@ -242,12 +243,13 @@ def _find_subjects(annotations: Sequence[Annotation]) -> dict[Annotation, frozen
     return {each: own - common for each, own in words.items() if own - common}
 
 
-def _warn_of_equal_values(maps: Sequence[Annotation], objects: Objects) -> None:
-    """Warn if masks such as cat/00000.png and dog/00004.png each show one object, with the same label."""
+def _reject_equal_values(maps: Sequence[Annotation], objects: Objects) -> None:
+    """Raise if masks such as cat/00000.png and dog/00004.png each show one object, with the same label."""
     seen: dict[int, tuple[frozenset[str], Path]] = {}
     for each, subject in _find_subjects([each for each in maps if len(each.objects) == 1]).items():
         other, file = seen.setdefault(objects.labels[each][each.objects[0]], (subject, each.label.file))
         if other != subject:
-            text = "the objects in %s and %s have the same value, so they share a label; %s"
-            logger.warning(text, file, each.label.file, "if they differ, give each its own value or color")
-            return
+            raise InputError(
+                f"the objects in {file} and {each.label.file} have the same value; if they differ, give "
+                "`partial_masks`, or give each its own value; if they are one object, name the files alike"
+            )

@@ -220,7 +220,8 @@ class _Propagation:
         if shows_objects and idx not in self._corrected:
             raise InputError(
                 f"the mask of frame {number} lacks objects that are still visible: {labels}; if it shows "
-                "only some objects, give `partial_masks`; if they end there, give that mask in `corrections`"
+                "only some objects, give `partial_masks`; if they end there, give that mask in `corrections` "
+                "(for a VideoGraph, set partial=True or partial=False)"
             )
         logger.warning("these objects end abruptly at frame %d, whose mask lacks them: %s", number, labels)
 

@@ -1,5 +1,6 @@
 """The folders of other tools work as they are, and a label file that cannot be used is named."""
 
+import glob
 import json
 import re
 import zipfile
@@ -126,12 +127,18 @@ def test_a_world_file_is_not_taken_for_labels():
         ("a_mask.png", "a_mask - Copy.png"),
     ],
 )
-def test_a_second_download_is_named(names, caplog):
+def test_a_second_download_is_rejected_unless_it_is_equal(names):
     for name in names:
         write_labels(name)
     read_folder()
-    (warning,) = (message for message in caplog.messages if "exists twice" in message)
-    assert all(name in warning for name in names)
+    (second,) = Path().rglob(glob.escape(names[1]))
+    second.write_bytes(second.read_bytes() + b" ")
+    with pytest.raises(InputError, match="exists twice") as error:
+        read_folder()
+    assert all(name in str(error.value) for name in names)
+    assert FolderDataset(second.parent, label_places=[second.name.replace("a", "{name}", 1)]).label_files == [
+        [second]
+    ]
 
 
 def test_images_that_are_numbered_like_copies_are_not_duplicates(caplog):

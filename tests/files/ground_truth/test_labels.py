@@ -298,7 +298,7 @@ def test_parts_of_a_photo_in_several_files(tmp_path):
     ("place", "message"),
     [
         ("mask", r"no file or folder of labels \S+/mask; did you mean \S+/masks"),
-        ("masks/{name}.png", r"1 images have no labels, such as .*a\.jpg; expected .*masks/a\.png$"),
+        ("masks/{name}.png", r"1 images have no labels, such as .*a\.jpg; expected .*masks/a\.png \(or list"),
         ("export.json", r"expected an entry for a\.jpg in .*export\.json"),
     ],
 )

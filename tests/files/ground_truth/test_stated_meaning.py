@@ -168,11 +168,11 @@ def test_a_cut_out_is_told_from_colored_labels_on_a_transparent_background():
     assert len(np.unique(read_label_map(Path("labels.png")))) == 3
 
 
-def test_a_gray_jpeg_mask_is_used_only_if_it_is_named(caplog):
-    save("data/images/a.png", IMAGE)
-    save("data/masks/a.jpg", paint([180, 180, 180]))
-    with pytest.raises(InputError, match="lossy format.*`label_places`"):
-        FolderDataset(Path("data"))[0]
-    (labels,) = FolderDataset(Path("data"), label_places=["data/masks"])[0].annotations
-    np.testing.assert_array_equal(labels, paint([1, 1, 1]))
-    assert "its bright pixels count as one object" in caplog.text
+@pytest.mark.parametrize("colors", [[180, 180], [255, 90], [(255, 0, 0), (0, 255, 0)]])
+def test_classes_in_a_jpeg_file_are_rejected_even_if_it_is_named(colors):
+    mask = np.zeros((96, 128, 3), np.uint8)
+    mask[8:72, 8:56], mask[16:32, 80:96] = colors
+    save("data/images/a.png", mask)
+    save("data/masks/a.jpg", mask)
+    with pytest.raises(InputError, match=r"lossy format.*save label maps as PNG"):
+        FolderDataset(Path("data"), label_places=["data/masks"])[0]

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from helpers import write_geotiff
-from lib.datasets.constraints import read_objects
+from lib.datasets.constraints import find_known, read_objects
 from lib.datasets.folder import FolderDataset
 from lib.files.ground_truth.labels import find_labels, read_labels
 from lib.outputs.outlines import to_geojson
@@ -58,7 +58,8 @@ def test_fields_on_the_ground_are_those_of_all_tiles(tmp_path, caplog, crs, suff
         expected = np.zeros((HEIGHT, WIDTH))
         expected[10:40, max(10 - shift, 0) : max(60 - shift, 0)] = 1
         assert (labels != expected).sum() < 10  # sides are bent a little by degrees
-    assert f"fields{suffix} has no polygon inside {tmp_path / 'c.tif'}" in caplog.text
+    with pytest.raises(InputError, match=rf"fields{suffix} has no polygon inside .*c\.tif"):
+        find_known([tmp_path / "c.tif"], [str(place)], parameter="within")
     assert FolderDataset(tmp_path, label_places=[str(place)]).image_names == ["a", "b"]
 
 

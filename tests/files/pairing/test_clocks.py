@@ -26,3 +26,12 @@ def test_a_counter_is_not_a_time(name, n_frames):
 def test_an_hour_may_follow_its_time_zone():
     frames = [Path(f"2025031{day}_UTC{hour:02}.png") for day in (4, 5) for hour in range(24)]
     assert [video.frames for video in find_videos(frames)] == [frames]
+
+
+@pytest.mark.parametrize(
+    "name", ["{}_{:02}d{:02}h00m", "{}_day{}_{:02}h00m", "{}_25031{}_{:02}1500", "{}_2025y03m1{}d_{:02}h30m"]
+)
+def test_a_time_lapse_passes_midnight(name):
+    hours = range(0, 72, 6)
+    wells = [[Path(name.format(well, *divmod(hour, 24)) + ".png") for hour in hours] for well in ("A1", "A2")]
+    assert [video.frames for video in find_videos(wells[0] + wells[1])] == wells

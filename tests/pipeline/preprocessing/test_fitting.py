@@ -1,11 +1,13 @@
 """Depth and flow are fitted to their image, and markers of missing values are recognized."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
 
 from lib.pipeline.preprocessing.flow import check_flow, check_flow_channels
-from lib.pipeline.preprocessing.holes import warn_of_holes
+from lib.pipeline.preprocessing.holes import reject_markers
 from lib.pipeline.preprocessing.resampling import fit_extra
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
@@ -19,14 +21,11 @@ def _new_run():
 
 
 @pytest.mark.parametrize("size", [(50, 96), (38, 38), (76, 128), (72, 120)])
-def test_maps_of_stretched_frames_are_resized_with_a_warning(caplog, size):
-    depth = np.ones((1, 1, *size), np.float32)
-    depth[..., size[1] // 2 :] = 2
-    expected = np.where(np.indices(SHAPE)[1] < 64, 1, 2)
-    np.testing.assert_allclose(fit_extra(depth, SHAPE)[..., 0], expected)
-    assert "is resized to the image" in caplog.text
-    flow = torch.tensor([size[1] / 8, size[0] / 4]).view(1, 1, 2, 1, 1).expand(1, 1, 2, *size)
-    np.testing.assert_allclose(check_flow(flow, SHAPE)[9, 9], [18, 16, -18, -16], rtol=1e-5)
+def test_maps_of_another_aspect_ratio_are_rejected(size):
+    with pytest.raises(InputError, match="another aspect ratio; if it shows the whole image, resize it"):
+        fit_extra(np.ones((1, 1, *size), np.float32), SHAPE)
+    with pytest.raises(InputError, match="another aspect ratio"):
+        check_flow(torch.ones(1, 1, 2, *size), SHAPE)
 
 
 @pytest.mark.parametrize(
@@ -97,8 +96,21 @@ CHANCE = RNG.random(SHAPE)
         (np.select([CHANCE < 0.1, CHANCE < 0.4], [1, 2], 5), None),  # flat surfaces
         (100 / (3 + np.indices(SHAPE)[0]), None),  # the ground, up to the horizon
         ((1 + DEPTH).clip(0, 80), None),
+        (RNG.integers(0, 4, SHAPE), None),  # classes
+        (RNG.normal(-1, 1, SHAPE).clip(0), None),  # a dark band
+        ((np.indices(SHAPE)[1] - 90).clip(0), None),  # a saliency map
+        (np.where(np.indices(SHAPE)[1] < 30, 2 + CHANCE / 10, 6), None),  # an object before a flat wall
     ],
 )
-def test_markers_of_holes(caplog, values, marker):
-    warn_of_holes(values[..., None].astype(np.float32), "depth")
-    assert f"set `extra_missing` to {marker};" in caplog.text if marker else not caplog.text
+def test_markers_of_holes(values, marker):
+    with pytest.raises(InputError, match=f"set `extra_missing` to {marker};") if marker else nullcontext():
+        reject_markers(values[..., None].astype(np.float32), "depth")
+
+
+@pytest.mark.parametrize("dtype", [np.uint16, np.int32])
+def test_only_zeros_that_lie_apart_in_16_bits_are_holes(dtype):
+    depth = np.where(CHANCE < 0.1, 0, 500 + 10 * DEPTH).astype(dtype)
+    np.testing.assert_array_equal(np.isnan(fit_extra(depth, SHAPE)[..., 0]), depth == 0)
+    assert not np.isnan(fit_extra(depth, SHAPE, missing=-1)).any()
+    for measured in (RNG.poisson(0.5, SHAPE), RNG.integers(0, 4, SHAPE), 65535 * (CHANCE < 0.1)):
+        assert not np.isnan(fit_extra(measured.astype(dtype), SHAPE)).any()

@@ -307,7 +307,7 @@ def test_each_image_of_a_batch_has_its_own_contrast(segmenter):
 def brightness_of_frames(is_lit):
     """Return how bright the same dark pixels become in each frame of a video, in which a lamp may be lit."""
     lit, video = DARK.copy(), VideoContrast()
-    lit[:20, :20] = 200
+    lit[:20, :60] = 200
     frames = [video.update(accept_image(lit if each else DARK)) for each in is_lit]
     return [scale_image(frame)[20:].mean() for frame in frames]
 
@@ -364,3 +364,17 @@ def test_training_crops_are_stretched_like_their_whole_image():
         )["a"]["image_rgb"]
 
     assert (first_crop(DARK) - first_crop(IMAGE)).abs().mean() < 0.05
+
+
+@pytest.mark.parametrize("is_blurred", [False, True])
+@pytest.mark.parametrize("radius", [4, 25])
+def test_a_speck_does_not_hide_dark_cells(radius, is_blurred):
+    rows, cols = np.indices((96, 128))
+    noise = np.random.default_rng(0).normal(300, 10, rows.shape)
+    clean, speck = noise + 200 * (np.hypot(rows - 55, cols - 70) < radius), np.zeros(rows.shape)
+    speck[8:14, 8:14] = 60_000
+    speck = gaussian_filter(speck, 1.0 * is_blurred)
+    scaled, expected = (scale_image(accept_image(np.uint16(each))) for each in (clean + speck, clean))
+    assert np.abs(scaled[24:].astype(int) - expected[24:]).max() <= 8
+    # Without the cells, the speck is the object, and keeps its range.
+    assert scale_image(accept_image(np.uint16(noise + speck)))[24:].max() < 10

@@ -75,10 +75,10 @@ def test_depth_and_batch_entries_are_not_read_as_alpha(shape):
         Segmenter.from_checkpoint("none").labels(torch.linspace(0, 1, 31).expand(shape), 4)
 
 
-def test_tensors_may_have_an_alpha_channel():
+def test_tensors_may_have_an_opaque_alpha_channel():
     images = torch.full((2, 4, 20, 31), 0.5)
     images[:, 3] = 1
     assert Segmenter.from_checkpoint("none").labels(images, 4).shape == (2, 20, 31)
     images[:, 3, :5] = 0
-    with pytest.warns(UserWarning, match="is read as alpha"):
-        assert to_rgb_array(images[0])[[0, -1], 0, 0].tolist() == [1, 0.5]
+    with pytest.raises(InputError, match="other channels as `extra`"):
+        to_rgb_array(images[0])

@@ -279,11 +279,11 @@ def test_objects_with_one_name_cause_a_warning_and_shift_no_other_label(caplog):
     assert "share a label: dog;" in warnings_in(caplog)
 
 
-def test_white_masks_with_different_names_cause_a_warning(caplog):
+def test_white_masks_with_different_names_are_rejected():
     save("cat/00000.png", 255 * only(1))
     save("dog/00004.png", np.uint8(255) * (MASK == 2))
-    read()
-    assert "have the same value" in warnings_in(caplog)
+    with pytest.raises(InputError, match=r"have the same value.*`partial_masks`"):
+        read()
 
 
 @pytest.mark.slow
@@ -305,5 +305,5 @@ def test_the_log_names_the_objects_of_each_frame_in_bounded_length(caplog):
 def test_a_natural_image_is_rejected(name, mode):
     FOLDER.mkdir()
     Image.fromarray(astronaut()[100:164, 150:246]).convert(mode).save(FOLDER / name)
-    with pytest.raises(InputError, match="seems to be an image"):
+    with pytest.raises(InputError, match="lossy format" if name == "0.jpg" else "seems to be an image"):
         read()

@@ -204,7 +204,9 @@ def test_partial_masks_of_another_object_do_not_end_a_hidden_one(behind_a_post, 
 def test_an_object_that_ends_abruptly_is_named(two_disks, caplog):
     graph, labels = two_disks
     second = labels[5] * (labels[5] == 2)
-    np.testing.assert_array_equal(graph.propagate({0: labels[0], 5: second})[5], second)
+    with pytest.raises(InputError, match="set partial=True or partial=False"):
+        graph.propagate({0: labels[0], 5: second})
+    np.testing.assert_array_equal(graph.propagate({0: labels[0], 5: second}, partial=False)[5], second)
     (message,) = caplog.messages
     assert message.endswith("at frame 5, whose mask lacks them: label 1")
 
@@ -280,7 +282,7 @@ def test_a_hidden_object_is_found_again_after_a_keyframe_that_adds_another_one()
 
 
 def test_a_corrected_label_holds_against_earlier_keyframes(graph):
-    found = graph.propagate({0: 1 * MASKS[0], 1: 1 * MASKS[1], 2: 2 * MASKS[2]})
+    found = graph.propagate({0: 1 * MASKS[0], 1: 1 * MASKS[1], 2: 2 * MASKS[2]}, partial=False)
     assert worst_iou(found[2:] == 2, MASKS[2:]) > 0.9
 
 
