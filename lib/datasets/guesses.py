@@ -1,5 +1,6 @@
 """Guess from names and contents which split the images of a folder are in, and whether they form videos."""
 
+import math
 import os
 import re
 from collections.abc import Sequence
@@ -73,17 +74,16 @@ def look_like_videos(sequences: Sequence[Sequence[Sample]], reader: ImageReader)
     images = [(idx, sample) for idx, sequence in enumerate(sequences) for sample in sequence]
     starts = [idx for idx in range(len(images) - 1) if images[idx][0] == images[idx + 1][0]]
     near, far, are_still, are_replaced = 0.0, 0.0, [], []
-    for start in starts[:: len(starts) // _N_COMPARED + 1]:
+    for start in starts[:: max(1, math.ceil(len(starts) / _N_COMPARED))]:
         with suppress(InputError):  # The error is reported when the image is used.
             indices = start, start + 1, start - len(images) // 2
             first, second, distant = (read_annotated(images[idx][1], reader) for idx in indices)
             near += np.abs(_shrink(first, 8) - _shrink(second, 8)).sum()
             far += np.abs(_shrink(first, 8) - _shrink(distant, 8)).sum()
             edge_change = _compare_edges(first, second)
-            are_still.append(
-                edge_change < (_SIMILAR_EDGES if _have_alike_masks(first, second) else _STILL_EDGES)
-            )
             are_replaced.append(edge_change < _SIMILAR_EDGES and _have_other_objects(first, second))
+            max_change = _SIMILAR_EDGES if _have_alike_masks(first, second) else _STILL_EDGES
+            are_still.append(edge_change < max_change and not are_replaced[-1])
     if not are_still or np.mean(are_replaced) > 0.5:
         return False
     return bool(near <= _MAX_FRAME_DIFFERENCE * far or np.mean(are_still) > 0.5)

@@ -14,19 +14,14 @@ from torch.utils.data import DataLoader
 from lib.datasets.base import SegmentedImage, check_image
 from lib.runtime.errors import MORE_SHARED_MEMORY
 from lib.runtime.notices import log_once
-from lib.runtime.ranks import n_ranks, rank
 from lib.runtime.signals import outlive_signals, signals_held_back
 
 logger = logging.getLogger(__name__)
 
 
-def evaluation_loader(dataset: Any, *, n_workers: int, first_idx: int = 0) -> Iterator[SegmentedImage]:
-    """Load validated images one at a time, in order from `first_idx`.
-
-    With n processes under `torchrun`, each process loads every n-th image.
-    """
-    sampler = range(first_idx + rank(), len(dataset), n_ranks())
-    return start_loader(dataset, n_workers, batch_size=None, sampler=sampler, collate_fn=check_image)
+def evaluation_loader(dataset: Any, *, n_workers: int) -> Iterator[SegmentedImage]:
+    """Load validated images one at a time, in order."""
+    return start_loader(dataset, n_workers, batch_size=None, collate_fn=check_image)
 
 
 def start_loader(dataset: Any, n_workers: int, **options: Any) -> Iterator[Any]:

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
-from pathlib import Path, PureWindowsPath
+from pathlib import Path
 
 from lib.datasets.channels import Source, ValueFile, fill_gaps
 from lib.datasets.samples import UNSPLIT, Sample, group_videos
@@ -38,6 +38,7 @@ COLUMNS = "split", "video", "image", "ground_truth", "extra", "flow", "backward_
 SEPARATOR = "; "  # between the files in a cell
 
 _ENTRY = re.compile(r"(?s)(?P<file>.+?) ?\[(?P<number>\d+) of (?P<count>\d+)\]")
+_LEADS_OUT = re.compile(r"^[/\\]|^\w:|(^|[/\\])\.\.($|[/\\])")  # an absolute path, or one with ..
 _NEIGHBORS = {"": True, "yes": True, "true": True, "no": False, "false": False}
 
 Row = dict[str, str]  # the cell of each of `COLUMNS`
@@ -238,8 +239,7 @@ def _read_sample(row: Row, files: _Files, n_sources: int) -> Sample:
     if (uses_neighbors := _NEIGHBORS.get(row["neighbors"].lower())) is None:
         raise InputError(f"neighbors must be yes or no, not {row['neighbors']}")
     forward, backward = (files.locate(row[name]) if row[name] else None for name in ("flow", "backward_flow"))
-    name = PureWindowsPath(row["name"])  # It splits at slashes of either kind.
-    if name.anchor or ".." in name.parts:
+    if _LEADS_OUT.search(row["name"]):
         raise InputError(f"the name {row['name']} leads out of the folder of the results")
     flow = FrameFiles(forward, backward, uses_neighbors=uses_neighbors and bool(row["video"]))
     return Sample(image, labels, split, row["video"], row["name"], extra, flow)

@@ -20,9 +20,12 @@ _TAIL = 0.005  # fraction of the values at each end that is searched for isolate
 # A value belongs to a structure if this many pixels of a square window with this side reach it. That includes
 # a line of one pixel, and excludes a cluster of 2x2 hot pixels.
 _MIN_STRUCTURE = 5
-# Specks, such as dust in a microscope, widen the range of the other values at least by this factor. Together
+# Stray spots, such as dust, widen the range of the other values at least by this factor. Together,
 # they cover at most a fraction of the area, and each spans at most a fraction of the longer side.
-SPECK_RATIO, _MAX_SPECK_AREA, _MAX_SPECK_SIDE = 3, 0.03, 0.25
+SPOT_RATIO, _MAX_SPOT_AREA, _MAX_SPOT_SIDE = 3, 0.03, 0.25
+# More spots than this are objects, such as nuclei, unless they widen the range by the extreme factor.
+_MAX_SPOTS, _MAX_EXTREME_SPOTS, _EXTREME_RATIO = 3, 12, 100
+_MIN_HIDDEN_AREA = 0.25  # The other structures cover at least this fraction of the area of the spots.
 _N_FRAMES = 50  # A video keeps the range of this many frames.
 
 
@@ -71,10 +74,8 @@ def _measure_channels(channels: np.ndarray, valid: np.ndarray | None, enough: fl
     """Measure channels (H, W, C) together. If their quantiles span `enough`, these are the range."""
     values, differences = _sample(channels, valid)
     clean = low, high = _measure_range(channels, values, valid, enough)
-    is_speck = _find_specks(channels, values, valid, (low, high))
-    if is_speck is not None:
-        others = ~is_speck if valid is None else valid & ~is_speck
-        clean = _measure_range(channels, _sample(channels, others)[0], others, enough)
+    if (spots := _find_spots(channels, values, valid, (low, high))) is not None:
+        clean = _measure_hidden_range(channels, spots, valid, enough) or clean
     noise = 0.0
     if differences.size:
         # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
@@ -95,12 +96,12 @@ def _measure_range(
     return low, high
 
 
-def _find_specks(
+def _find_spots(
     channels: np.ndarray, values: np.ndarray, valid: np.ndarray | None, extremes: tuple[float, float]
 ) -> np.ndarray | None:
-    """Return the small spots (H, W) that lie far outside the other values, with their halos, or None."""
-    low, high = _quantiles(values, _MAX_SPECK_AREA, 1 - _MAX_SPECK_AREA)
-    reach = (extremes[1] - extremes[0]) / SPECK_RATIO
+    """Return the small spots (H, W) that lie far outside the other values, or None."""
+    low, high = _quantiles(values, _MAX_SPOT_AREA, 1 - _MAX_SPOT_AREA)
+    reach = (extremes[1] - extremes[0]) / SPOT_RATIO
     if high - low >= reach:
         return None
     planes = np.moveaxis(channels, 2, 0)
@@ -109,15 +110,26 @@ def _find_specks(
             reduce(np.maximum, planes) - np.float32(high), np.float32(low) - reduce(np.minimum, planes)
         )
     spots, n_spots = label((excess > (high - low) / 2) & (True if valid is None else valid), np.ones((3, 3)))
-    is_speck = np.zeros(n_spots + 1, bool)
-    is_speck[spots[excess > reach]] = True
-    is_speck[0] = False
-    boxes = find_objects(spots * is_speck[spots])
-    sides = [side.stop - side.start for box in boxes if box for side in box]
-    if not sides or max(sides) > _MAX_SPECK_SIDE * max(spots.shape):
+    is_stray = np.zeros(n_spots + 1, bool)
+    is_stray[spots[excess > reach]] = True
+    is_stray[0] = False
+    sides = [side.stop - side.start for box in find_objects(spots * is_stray[spots]) if box for side in box]
+    is_extreme = extremes[1] - extremes[0] > _EXTREME_RATIO * (high - low)
+    are_few = 0 < is_stray.sum() <= (_MAX_EXTREME_SPOTS if is_extreme else _MAX_SPOTS)
+    return is_stray[spots] if are_few and max(sides) <= _MAX_SPOT_SIDE * max(spots.shape) else None
+
+
+def _measure_hidden_range(
+    channels: np.ndarray, is_spot: np.ndarray, valid: np.ndarray | None, enough: float
+) -> tuple[float, float] | None:
+    """Return the range without some spots (H, W), or None if the other structures are much smaller."""
+    others = ~maximum_filter(is_spot, _MIN_STRUCTURE) & (True if valid is None else valid)
+    if not others.any():
         return None
-    with_halos = maximum_filter(is_speck[spots], _MIN_STRUCTURE)
-    return with_halos if (~with_halos if valid is None else valid & ~with_halos).any() else None
+    values, _ = _sample(channels, others)
+    low, high = _measure_range(channels, values, others, enough)
+    fraction = np.mean(np.abs(values - np.median(values)) > (high - low) / 3)
+    return (low, high) if fraction * others.sum() >= _MIN_HIDDEN_AREA * is_spot.sum() else None
 
 
 def _measure_margin(values: np.ndarray) -> tuple[float, float, float]:

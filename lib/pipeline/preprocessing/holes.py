@@ -84,6 +84,12 @@ def _find_marker(channel: np.ndarray) -> float | None:
         if areas[idx] >= _MIN_AREA and distance > _MIN_DISTANCE * np.ptp(others):
             candidates.append(float(levels[idx]))
     for marker in candidates:
+        # The sample may have missed the few values between, as in the ringing of a compressed mask.
+        distances = [
+            np.abs(each[np.isfinite(each) & (each != marker)] - marker).min() for each in (channel, levels)
+        ]
+        if 2 * distances[0] < distances[1] and not is_sparse:
+            continue
         is_huge = abs(marker) > _MIN_DISTANCE * np.abs(levels[levels != marker]).max()
         if is_huge or marker in _FORMAT_MAXIMA or label(sampled == marker)[1] >= _MIN_HOLES:
             return marker

@@ -20,7 +20,7 @@ class Contrast(NamedTuple):
     margin: float = 0  # fraction of the values that are one constant far from all others
     scene_low: float = math.inf  # These two are the range without constant extremes.
     scene_high: float = -math.inf
-    clean_low: float = math.inf  # These two are the range without specks that lie far outside it.
+    clean_low: float = math.inf  # These two are the range without stray spots that lie far outside it.
     clean_high: float = -math.inf
 
 

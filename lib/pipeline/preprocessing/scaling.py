@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, SPECK_RATIO, measure_contrast
+from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, SPOT_RATIO, measure_contrast
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
@@ -42,8 +42,8 @@ def scale_image(
     """Map the stored values of an image to RGB between black and white.
 
     Without `value_range`, an image of ordinary contrast keeps the range of its bit depth. Any other image is
-    stretched, so that noise is not amplified much. It clips only isolated pixels, and specks that would hide
-    the other structures. Separate bands are stretched one by one. The mapping is linear, and values are
+    stretched, so that noise is not amplified much. It clips only isolated pixels, and stray spots that would
+    hide the other structures. Separate bands are stretched one by one. The mapping is linear, and values are
     rounded after it.
 
     Parameters
@@ -70,7 +70,7 @@ def scale_image(
     if value_range is not None and not _is_for_other_bits(image, contrast, value_range):
         _warn_if_blank(image, contrast, value_range)
         return _map_values(image, [value_range])
-    contrast = tuple(map(_without_specks, contrast))
+    contrast = tuple(_without_spots(each, is_float=image.colors.dtype.kind == "f") for each in contrast)
     ranges = [_choose_range(image, each) for each in contrast]
     _report_ranges(image, contrast, ranges)
     return _map_values(image, ranges)
@@ -105,10 +105,11 @@ def check_value_range(value_range: ValueRange | None) -> None:
         raise InputError(text, parameter="value_range")
 
 
-def _without_specks(contrast: Contrast) -> Contrast:
-    """Return the contrast without specks if they hide other structures. Otherwise, they are the objects."""
+def _without_spots(contrast: Contrast, *, is_float: bool) -> Contrast:
+    """Return the contrast without stray spots if they hide other structures, and are not the objects."""
     span = contrast.clean_high - contrast.clean_low
-    if _MIN_HIDDEN * contrast.noise < span < (contrast.high - contrast.low) / SPECK_RATIO:
+    noise = contrast.noise if is_float else max(contrast.noise, 1)  # Rounding hides weaker noise.
+    if _MIN_HIDDEN * noise < span < (contrast.high - contrast.low) / SPOT_RATIO:
         return contrast._replace(low=contrast.clean_low, high=contrast.clean_high)
     return contrast
 

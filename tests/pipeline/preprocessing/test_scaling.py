@@ -376,5 +376,8 @@ def test_a_speck_does_not_hide_dark_cells(radius, is_blurred):
     speck = gaussian_filter(speck, 1.0 * is_blurred)
     scaled, expected = (scale_image(accept_image(np.uint16(each))) for each in (clean + speck, clean))
     assert np.abs(scaled[24:].astype(int) - expected[24:]).max() <= 8
+    # Many bright spots are objects, such as nuclei.
+    nuclei = np.where((rows % 32 < 4) & (cols % 32 < 4), 4000, clean)
+    assert scale_image(accept_image(np.uint16(nuclei)))[55, 70].max() < 40
     # Without the cells, the speck is the object, and keeps its range.
     assert scale_image(accept_image(np.uint16(noise + speck)))[24:].max() < 10
