@@ -99,7 +99,9 @@ def main(argv: Sequence[str] | None = None) -> list[Path]:
                 for video, folder in zip(videos, folders, strict=True)
             }
         for output in earlier:
-            if output.path not in written[output.path.parent] and not output.is_protected:
+            new = output.path.with_suffix(output.path.suffix.lower())  # A file system may ignore the case.
+            is_new = new in written[new.parent] and output.path.exists() and new.samefile(output.path)
+            if not is_new and not output.is_protected:
                 output.path.unlink(missing_ok=True)
     for folder, files in written.items():
         logger.log(RESULT, "%s: %s", folder, count_text(len(files), "frame"))

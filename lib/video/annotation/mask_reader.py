@@ -40,8 +40,8 @@ class MaskReader:
                 table = [self._find_label(color, {}) for color in colors.tolist()]
                 return np.take(table, inverse).reshape(self._shape)
             mask = np.asarray(image).astype(np.int32)
-            labels, firsts = np.unique(mask, return_index=True)
-            if not self.colors.keys() >= set(labels.tolist()):
+            if not np.isin(mask, [*self.colors]).all():
+                labels, firsts = np.unique(mask, return_index=True)
                 self.colors |= zip(labels.tolist(), to_colors(image).flat[firsts].tolist(), strict=True)
         return mask
 
