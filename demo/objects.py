@@ -39,6 +39,9 @@ def apply_last_click(edited: EditedLabels, clicks: Sequence[Click], segment: Seg
     views = [each.view for each in own if each.kind == CUT_OUT and each.view.has(click.x, click.y)]
     view = max(views, key=lambda each: each.height * each.width, default=click.view)
     image = prepare_clicks(segment(click.settings, view).hierarchy)
+    if edited.splits(point, label):
+        spixels = segment(click.settings, View(0, 0, *is_own.shape)).labels
+        return edited.split(image, point, label, spixels, (view.top, view.left))
     return edited.click(image, point, label, (view.top, view.left))
 
 

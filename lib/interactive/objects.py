@@ -31,6 +31,22 @@ class EditedLabels(NamedTuple):
     initial: np.ndarray
     clicks: tuple[LabelClick, ...] = ()
 
+    def splits(self, point: Point, label: int) -> bool:
+        """Return True for a click with a new label on an object of the initial map, such as a found one."""
+        return 0 < self.labels[point] == self.initial[point] and label > 0 and label not in self.initial
+
+    def split(
+        self, image: ClickedImage, point: Point, label: int, spixels: np.ndarray, corner: Point = (0, 0)
+    ) -> "EditedLabels":
+        """Give a label to a part of the object under a point, and to nothing else.
+
+        The click network selects whatever moves together, so its choice of a part may be a dot. The part
+        therefore includes the clicked superpixel of `spixels` (H, W), as far as the object covers it.
+        """
+        clicked, is_owned = self.click(image, point, label, corner), self.labels == self.labels[point]
+        is_part = is_owned & ((clicked.labels == label) | (spixels == spixels[point]))
+        return clicked._replace(labels=np.where(is_part, label, self.labels).astype(self.labels.dtype))
+
     def click(self, image: ClickedImage, point: Point, label: int, corner: Point = (0, 0)) -> "EditedLabels":
         """Give a label to a point, and to what the click network selects with it.
 

@@ -170,7 +170,8 @@ class VideoAnnotation:
     def click(self, frame: int, point: ArrayLike, label: int) -> np.ndarray:
         """Give a label to a point and to the area around it, and return the labels of the frame.
 
-        A click on another object takes only the regions that both objects agree on.
+        A click on another object takes only the regions that both objects agree on. A label that is new in
+        the frame takes at least the clicked superpixel from a found or propagated object, and no background.
 
         Parameters
         ----------
@@ -186,8 +187,11 @@ class VideoAnnotation:
         points = check_points(point, edited.labels.shape, parameter="point").tolist()
         if len(points) != 1:
             raise InputError(f"must be one pair (row, column), got {len(points)} points", parameter="point")
-        image = prepare_clicks(self._source.segment(frame, N_SPIXELS).hierarchy)
-        return self._edit(frame, edited.click(image, tuple(points[0]), label))
+        spixels, pixel = self._source.segment(frame, N_SPIXELS), tuple(points[0])
+        image = prepare_clicks(spixels.hierarchy)
+        if edited.splits(pixel, label):
+            return self._edit(frame, edited.split(image, pixel, label, spixels.labels))
+        return self._edit(frame, edited.click(image, pixel, label))
 
     def paint(self, frame: int, points: ArrayLike, label: int, *, n_spixels: int = N_SPIXELS) -> np.ndarray:
         """Give a label to all superpixels that a stroke touches, and return the labels of the frame.

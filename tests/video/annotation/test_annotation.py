@@ -12,6 +12,7 @@ from helpers import write_frames
 from lib.files.marks import read_guessed
 from lib.runtime.errors import InputError
 from lib.video.annotation.source import VideoSource
+from lib.video.linking import N_SPIXELS
 from lib.video.propagation.sweeps import Sweeper
 from scenes import make_two_disks
 from ssn_superpixels import Segmenter, VideoAnnotation, VideoGraph
@@ -280,3 +281,13 @@ def test_another_annotation_replaces_only_keyframes_that_it_repeats(tmp_path):
     for frame, label in (0, 2), (1, 1):
         with pytest.raises(InputError, match=r"00000\.png"):
             annotate(frame, label).save(tmp_path, progress=lambda *_: pytest.fail("The check comes first."))
+
+
+@pytest.mark.parametrize("offset", [0, 9])
+def test_a_new_label_takes_a_part_of_a_found_object_and_no_background(found, offset):
+    before = found.labels(0)
+    row, col = np.argwhere(before == 1).mean(axis=0).astype(int) + np.array([0, offset])
+    spixels = found._source.segment(0, N_SPIXELS).labels
+    part = found.click(0, (row, col), 5) == 5
+    assert part[(spixels == spixels[row, col]) & (before == 1)].all()
+    assert (before[part] == 1).all()
