@@ -67,8 +67,8 @@ class AnnotatedVideo:
         Setting it stops `propagate` and `find_objects` at the next frame.
     pending : callable or None
         The edit that adds found or loaded objects, until the page has applied it to the marks.
-    failure : str or None
-        The reason why the last propagation has no result.
+    has_failed : bool
+        True if the search or the loading before a propagation has failed.
     progress : (str, int, int) or None
         The last report of a running propagation.
     played : Path or None
@@ -79,7 +79,7 @@ class AnnotatedVideo:
 
         self.upload, self.is_cancelled = upload, False
         self.pending: Callable[[Marks], Marks] | None = None
-        self.failure: str | None = None
+        self.has_failed = False
         self.progress: tuple[str, int, int] | None = None
         self.played: Path | None = None
         self._folder = Path(tempfile.mkdtemp(dir=folder))
@@ -179,8 +179,7 @@ class AnnotatedVideo:
     def load(self, archive: Path, settings: Settings) -> tuple[Click, list[str]]:
         """Return the arguments of `Marks.load` for a download of this video."""
         with tempfile.TemporaryDirectory(dir=self._folder) as temporary:
-            folder = Path(temporary, archive.name)
-            names = read_archive(archive, folder)
+            folder, names = read_archive(archive, Path(temporary, archive.name))
             try:
                 state = read_state(folder, self._video)
             except InputError as error:

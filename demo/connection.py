@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl
 from demo.visitor import Visitors
 
 _N_ANSWERS = 100  # for each page, which waits for at most one answer from each handler.
+_MAX_STALL = 600  # seconds without data, after which an upload counts as interrupted.
 
 
 def follow_pages(app: Any, visitors: Visitors) -> Any:
@@ -39,6 +40,31 @@ def follow_pages(app: Any, visitors: Visitors) -> Any:
                 answers = visitors.visit(session).answers
                 for message in await _answer_once(app, scope, body, answers, query.get("number", "")):
                     await send(message)
+
+    return answer
+
+
+def discard_partial_uploads(app: Any) -> Any:
+    """Wrap Gradio's app so that it deletes an interrupted upload, as it does with a malformed one."""
+    import asyncio
+
+    from starlette.formparsers import MultiPartException
+
+    async def answer(scope: dict, receive: Any, send: Any) -> None:
+        is_complete = not scope.get("path", "").endswith("/gradio_api/upload")
+
+        async def receive_or_fail() -> dict:
+            nonlocal is_complete
+            if is_complete:
+                return await receive()
+            with suppress(TimeoutError):
+                message = await asyncio.wait_for(receive(), _MAX_STALL)
+                if message["type"] == "http.request":
+                    is_complete = not message.get("more_body")
+                    return message
+            raise MultiPartException("The upload was interrupted.")
+
+        await app(scope, receive_or_fail, send)
 
     return answer
 

@@ -5,12 +5,13 @@
 () => {
     const IMAGES = ".source img, .result img";
     const FIELDS = "#set_mode, #choose, #rename";
-    const SHORTCUTS = { n: "new_object", z: "undo" };
+    const SHORTCUTS = { n: "new_object", z: "undo", y: "redo" };
     const FRAME_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
     const MIN_STROKE_LENGTH = 6; // pixels of the screen; a shorter drag is a click with an unsteady hand.
 
     // The events that Gradio has yet to send, by the ID of their widget.
-    const pending = { mark: [], new_object: [], delete: [], merge: [], undo: [], clear: [], zoom_out: [] };
+    const BUTTONS = ["mark", "new_object", "delete", "merge", "undo", "redo", "clear", "zoom_out"];
+    const pending = Object.fromEntries(BUTTONS.map((id) => [id, []]));
     const imageSizes = new WeakMap();
     let nEvents = 0;
     let drag = null; // the event that pressed the pointer, its path, and its trail once it is a stroke
@@ -124,10 +125,11 @@
         // On a keyboard without Latin letters, the position of the key counts.
         const isLatin = /^[\x00-\x7f]+$/.test(event.key);
         const letter = (isLatin ? event.key : event.code.replace("Key", "")).toLowerCase();
-        if (!Object.hasOwn(SHORTCUTS, letter) || event.repeat || event.altKey || event.shiftKey) return;
-        if ((event.ctrlKey || event.metaKey) && letter !== "z") return; // Control-N belongs to the browser.
+        if (!Object.hasOwn(SHORTCUTS, letter) || event.repeat || event.altKey) return;
+        if ((event.ctrlKey || event.metaKey) && letter === "n") return; // Control-N belongs to the browser.
+        if (event.shiftKey && letter !== "z") return;
         event.preventDefault();
-        document.getElementById(SHORTCUTS[letter]).click();
+        document.getElementById(event.shiftKey ? "redo" : SHORTCUTS[letter]).click();
     }
 
     const beforeGradio = { capture: true };

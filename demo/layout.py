@@ -34,6 +34,13 @@ STYLE = """
 .trail { fill: none; stroke: white; stroke-width: 3; filter: drop-shadow(0 0 1px black); }
 #notice { position: fixed; inset: 0 0 auto; z-index: 2000; padding: 14px; text-align: center; }
 #notice { color: black; background: #ffd466; }
+#banner { position: fixed; inset: 0 0 auto; z-index: 1999; padding: 0; pointer-events: none; }
+#banner .html-container { padding: 0; }
+#banner p { margin: 0; padding: 10px; text-align: center; overflow-wrap: anywhere; color: black; }
+#banner .failure { background: #ffb3ad; }
+#banner .success { background: #b5ecc0; animation: 1s 8s forwards vanish; }
+@keyframes vanish { to { opacity: 0; } }
+.gradio-container :is(.min_value, .max_value) { color: var(--body-text-color); }
 .result img, .source img { cursor: crosshair; }
 .upload .icon-wrap { display: none; }
 .upload .wrap { font-size: 13px; }
@@ -44,12 +51,12 @@ STYLE = """
 _OVERLAYS = [("Boundaries", "boundaries"), ("Mean colors", "mean_colors"), ("Label colors", "label_colors")]
 _TITLE = """## Superpixels and interactive segmentation
 Click an object to select it, or drag to paint superpixels. The right button or Shift removes an area. \
-**N** starts a new object, and **Z** undoes. Zoom in on small objects. A focus click gives an area more \
-superpixels. Changed settings apply to the next stroke, and to the clicks of the next object."""
+**N** starts a new object, **Z** undoes, and **Y** redoes. Zoom in on small objects. A focus click gives an \
+area more superpixels. Changed settings apply to the next stroke, and to the clicks of the next object."""
 _VIDEO_TITLE = """## Superpixels and interactive segmentation
 Press **Find moving objects**, or click or paint an object, and press **Propagate**. Choose an object to \
 correct it in any frame, to **Delete** it, or to **Merge** it. The right button or Shift removes an area. \
-**N** starts a new object, **Z** undoes, and the **arrow keys** change the frame."""
+**N** starts a new object, **Z** undoes, **Y** redoes, and the **arrow keys** change the frame."""
 _NAME_INFO = '"cat 1" and "cat 2" share a category.'
 _TRAINING = """Label every object in an image, because training treats the rest as background. \
 Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
@@ -85,14 +92,17 @@ class Widgets:
         first_video = None if video is None else str(video.absolute())
         gr.set_static_paths([CAT, *CLIP, HORSE, *filter(None, [first_video])])  # These are not copied.
         self.revision = gr.Textbox(visible="hidden", container=False)  # A new value redraws the result.
-        # `unsaved.js` compares the fingerprints of the current objects and of those in the download. The
-        # latter also names the format of its file, after a bar.
+        # `unsaved.js` compares the fingerprint of the current objects with those of the loaded work and of
+        # the download, which `Page._show_download` describes.
         self.work = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="work")
+        self.loaded = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="loaded")
         self.offered = gr.Textbox(visible="hidden", container=False, max_lines=1, elem_id="offered")
         self.timer = gr.Timer(1, active=False)  # It asks for the progress of a propagation.
         # `events.js` finds widgets by their IDs. It fills in `event`, and presses `mark` to send a click.
         self.event = gr.JSON(visible=False)
         self.mark = gr.Button(visible="hidden", elem_id="mark")
+        self.reopened = gr.JSON(visible=False)  # A new value puts the earlier `files` back.
+        self.banner = gr.HTML(padding=False, elem_id="banner")  # It stays at the top of the window.
         self.title = gr.Markdown(_TITLE)
         with gr.Row():
             with gr.Column(scale=1, min_width=250):
@@ -101,7 +111,11 @@ class Widgets:
                 self._add_canvas(gr)
             with gr.Column(scale=1, min_width=250):
                 self._add_outputs(gr)
+        self.files = [self.image, self.video, self.second, self.channels]
         self.uploads = self.image, self.video, self.second, self.weights
+        # The download of an image depends on these, and on its format.
+        self.numbers = [self.count, self.level, self.compactness, self.n_iter, self.width]
+        self.choices = [*self.files, self.has_holes, self.weights, self.overlay, self.color]
         self.for_images = [self.second, self.channels, self.has_holes, self.kind, self.style, self.advice]
         self.for_videos = [self.timeline, self.keyframes, self.player]
 
@@ -130,7 +144,9 @@ class Widgets:
             height=140,
             elem_id="player",
         )
-        self.count = gr.Slider(10, 2000, 200, step=10, label="Superpixels", info="Sets the brush size.")
+        self.count = gr.Slider(
+            10, 2000, 200, step=10, label="Superpixels", info="Sets the brush size.", elem_id="count"
+        )
         examples = gr.Column()  # They need the widgets that follow.
         self.second = gr.File(
             label="Depth map or next frame (optional)", height=110, elem_classes="upload", elem_id="second"
@@ -141,8 +157,10 @@ class Widgets:
             fields = [self.image, self.second, self.channels, self.video]
             gr.Examples(list(EXAMPLES.values()), fields, example_labels=list(EXAMPLES), elem_id="examples")
         with gr.Accordion("Model and settings", open=False):
-            self.compactness = gr.Slider(0.2, 5, 1, step=0.1, label="Compactness, 1 as trained")
-            self.n_iter = gr.Slider(0, 20, 0, step=1, label="Iterations, 0 as trained")
+            self.compactness = gr.Slider(
+                0.2, 5, 1, step=0.1, label="Compactness, 1 as trained", elem_id="compactness"
+            )
+            self.n_iter = gr.Slider(0, 20, 0, step=1, label="Iterations, 0 as trained", elem_id="n_iter")
             self.weights = gr.File(
                 label="Your own checkpoint (.pth, .safetensors)",
                 height=110,
@@ -154,7 +172,8 @@ class Widgets:
         self.mode = gr.Radio(MODES, value=CUT_OUT, label="Click mode", container=False, elem_id="set_mode")
         with gr.Row():
             self.new_object = gr.Button("New object", size="md", min_width=120, elem_id="new_object")
-            self.undo = gr.Button("Undo", size="md", min_width=120, elem_id="undo")
+            self.undo = gr.Button("Undo", size="md", scale=0, min_width=70, elem_id="undo")
+            self.redo = gr.Button("Redo", size="md", scale=0, min_width=70, elem_id="redo")
             self.clear = gr.Button("Clear", size="md", min_width=120, elem_id="clear")
             self.zoom_out = gr.Button("Zoom out", size="md", min_width=120, elem_id="zoom_out")
         # Without buttons and a label, nothing lies over the image that could take a click.
@@ -184,7 +203,7 @@ class Widgets:
         self.download = gr.DownloadButton(
             "Download", variant="primary", size="md", interactive=False, elem_classes="download"
         )
-        self.text = gr.Textbox(label="Result", interactive=False)
+        self.text = gr.Textbox(label="Result", interactive=False, elem_id="result")
         self.warning = gr.Textbox(label="Warning", interactive=False, visible=False, elem_classes="warning")
         self.command = gr.Textbox(
             label="Equivalent command",
@@ -194,9 +213,9 @@ class Widgets:
             elem_classes="command",
         )
         with gr.Accordion("Superpixel overlay", open=False) as self.style:
-            self.level = gr.Slider(1, 200, 200, step=1, label="Merge down to")
+            self.level = gr.Slider(1, 200, 200, step=1, label="Merge down to", elem_id="level")
             self.overlay = gr.Radio(_OVERLAYS, value="boundaries", label="Style")
             self.color = gr.Radio(COLORS, value=COLORS[0], label="Boundary color")
-            self.width = gr.Slider(0, 10, 0, step=1, label="Boundary width, 0 for automatic")
+            self.width = gr.Slider(0, 10, 0, step=1, label="Boundary width, 0 for automatic", elem_id="width")
         with gr.Accordion("Train on your objects", open=False) as self.advice:
             self.training = gr.Markdown(describe_training(RGB))

@@ -19,8 +19,12 @@ from demo.visitor import Visitor, Visitors
 Handler = Callable[[Visitor, Values], Any]
 
 # A depth map or a next frame belongs to one image, and either an image or a video is open. The browser
-# removes the other files as soon as one is uploaded.
-CLEAR_OTHER_FILES = f"() => [null, null, {RGB!r}]"
+# removes the other files as soon as one is uploaded, and puts them back if the server rejects that one.
+# An input that the visitor has chosen stays, whereas a guessed one ends with its second file.
+_KEPT_INPUT = f"(channels === window.chosenInput ? channels : {RGB!r})"
+_CLEAR_OTHER_FILES = f"(channels) => [null, null, {_KEPT_INPUT}]"
+# `unsaved.js` compares these with `Page._describe_request`, so that no download lags behind the widgets.
+_NOTE_CHOICES = "(...values) => { window.choices = values.map((value) => value?.path ?? value ?? null); }"
 # The progress indicator would cover the visualization and take clicks.
 _OPTIONS = {"queue": False, "preprocess": False, "show_progress": "hidden", "trigger_mode": "always_last"}
 
@@ -41,29 +45,35 @@ def connect_widgets(app: Any, page: VideoPage, visitors: Visitors) -> None:
 
         def handle(request: Any, *given: Any) -> Any:
             visitor = visitors.visit(request.session_hash)
+            values = page.replace_rejected(visitor, dict(zip(inputs, given, strict=True)))
             with lock or nullcontext():
-                return handler(visitor, dict(zip(inputs, given, strict=True)))
+                return handler(visitor, values)
 
         handle.__annotations__["request"] = (
             gr.Request
         )  # Gradio passes the request to a parameter of this type.
         return trigger(handle, inputs, outputs, **{"api_name": handler.__name__, **_OPTIONS, **options})
 
-    _connect_inputs(app, page)
+    _connect_inputs(app, page, listen)
     _connect_edits(page, listen)
     _connect_drawing(app, page, listen)
 
 
-def _connect_inputs(app: Any, page: VideoPage) -> None:
+def _connect_inputs(app: Any, page: VideoPage, listen: Callable[..., Any]) -> None:
     """Connect the widgets that only change other widgets."""
     widgets = page.widgets
     # An example sets all files itself, and triggers neither of these events.
     for trigger, other in (widgets.image.input, widgets.video), (widgets.video.upload, widgets.image):
-        trigger(None, None, [other, widgets.second, widgets.channels], js=CLEAR_OTHER_FILES)
-    widgets.second.change(page.choose_input, widgets.second, widgets.channels, **_OPTIONS)
+        trigger(None, widgets.channels, [other, widgets.second, widgets.channels], js=_CLEAR_OTHER_FILES)
+    widgets.video.upload(None, None, widgets.text, js="() => 'Opening the video'")
+    widgets.reopened.change(None, widgets.reopened, widgets.files, js="(reopened) => reopened.files")
+    widgets.channels.input(None, widgets.channels, js="(channels) => { window.chosenInput = channels; }")
+    widgets.second.upload(page.choose_input, [widgets.second, widgets.channels], widgets.channels, **_OPTIONS)
+    widgets.second.clear(None, widgets.channels, widgets.channels, js=f"(channels) => {_KEPT_INPUT}")
     widgets.channels.change(describe_training, widgets.channels, widgets.training, **_OPTIONS)
     changed = [widgets.title, widgets.clear, *widgets.for_images, *widgets.for_videos]
-    page.gr.on([app.load, widgets.video.change], widgets.choose_layout, widgets.video, changed, **_OPTIONS)
+    trigger = partial(page.gr.on, [app.load, widgets.video.change])
+    listen(trigger, page.choose_layout, [widgets.image, widgets.video], changed)
     widgets.keyframes.input(None, widgets.keyframes, widgets.frame, js="(frame) => frame")
 
 
@@ -72,7 +82,7 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     widgets, lock = page.widgets, Lock()
     fields = [widgets.kind, widgets.mode, widgets.current, widgets.name, widgets.target]
     inputs = [widgets.event, widgets.image, widgets.video, widgets.picture, *fields]
-    edited = [widgets.work, widgets.frame, *fields, widgets.revision]
+    edited = [widgets.work, widgets.loaded, widgets.frame, *fields, widgets.revision]
 
     def in_order(name: str, trigger: Any, handler: Handler, outputs: list) -> Any:
         """Call a handler with the event that `events.js` has recorded for the widget with the ID `name`."""
@@ -94,7 +104,8 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     connect("new_object", widgets.new_object.click, lambda marks, _: marks.new_object())
     connect("delete", widgets.delete.click, lambda marks, _: marks.delete())
     connect("merge", widgets.merge.click, lambda marks, values: marks.merge(values[widgets.target]))
-    connect("undo", widgets.undo.click, lambda marks, _: marks.undo())
+    connect("undo", widgets.undo.click, lambda marks, _: marks.step_back())
+    connect("redo", widgets.redo.click, lambda marks, _: marks.redo())
     connect("clear", widgets.clear.click, lambda marks, _: marks.clear())
     connect("zoom_out", widgets.zoom_out.click, lambda marks, _: marks._replace(zoom=None))
     connect("set_mode", widgets.mode.input, lambda marks, values: marks._replace(mode=values[widgets.mode]))
@@ -140,6 +151,9 @@ def _connect_drawing(app: Any, page: VideoPage, listen: Callable[..., Any]) -> N
     listen(partial(page.gr.on, triggers), page.announce, settings, [*result, widgets.revision])
     triggers = [widgets.revision.change, widgets.frame.change, *(each.input for each in style)]
     inputs = [*settings, widgets.frame, *style]
-    outputs = [*result, widgets.offered, widgets.frame, *widgets.for_videos]
+    outputs = [*result, widgets.offered, widgets.frame, *widgets.for_videos, widgets.banner, widgets.reopened]
     drawn = listen(partial(page.gr.on, triggers), page.update, inputs, outputs, Lock())
-    listen(drawn.then, page.segment_frame, [], [widgets.warning, widgets.revision])
+    listen(drawn.then, page.segment_frame, [], [widgets.warning, widgets.banner, widgets.revision])
+    page.gr.on(
+        [app.load, *(each.change for each in widgets.choices)], None, widgets.choices, js=_NOTE_CHOICES
+    )

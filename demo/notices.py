@@ -1,5 +1,6 @@
 """Warnings and errors of the library, as the demo page shows them."""
 
+import html
 import logging
 import re
 import shlex
@@ -7,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import lib
 from lib.files.reading import VIDEO_SUFFIXES
@@ -14,6 +16,18 @@ from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
 HOLES_LABEL = "A depth of 0 is a missing measurement"  # of the checkbox that sets `extra_missing`
+
+
+class Notice(NamedTuple):
+    """An error or a confirmation, which the page shows at the top of the window."""
+
+    text: str
+    is_error: bool = True
+
+    def to_html(self) -> str:
+        """Return the content of the banner. Names of files and objects stay text."""
+        kind = "failure" if self.is_error else "success"
+        return f'<p role="alert" class="{kind}">{html.escape(self.text)}</p>'
 
 
 class _Collector(logging.Handler):

@@ -1,5 +1,6 @@
 """The event handlers of the demo page for an image."""
 
+import json
 from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,22 +11,34 @@ from uuid import uuid4
 import numpy as np
 from PIL import Image
 
-from demo.clicks import BACKGROUND, Click, Marks, Screen, Stroke, View, add_click
-from demo.commands import build_command, locate_for_command
-from demo.downloads import FORMATS, OVERLAY, SUPERPIXELS, Output, write_objects, write_superpixels
+from demo.clicks import BACKGROUND, MERGE, Click, Marks, Screen, Stroke, View, add_click
+from demo.commands import COLORS, build_command, locate_for_command
+from demo.downloads import (
+    CUTOUT,
+    FORMATS,
+    OVERLAY,
+    SUPERPIXELS,
+    Output,
+    saves_work,
+    write_objects,
+    write_superpixels,
+)
 from demo.drawing import as_segmented, draw_clicks, draw_objects, resize_view
 from demo.layout import DEPTH, FLOW, RGB, Widgets
-from demo.notices import hide_uploads, reject_videos, reword_for_page
+from demo.notices import Notice, hide_uploads, reject_videos, reword_for_page
 from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
 from demo.settings import SecondFile, Settings
 from demo.visitor import Edit, Visitor
 from lib.checkpoints.weights import load_model
-from lib.files.images import read_image_shape
-from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS
+from lib.files.images import ImageReader, read_image_shape
+from lib.runtime.defaults import DEFAULT_COMPOSITE_WEIGHTS, OVERLAYS
 from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
 
 Values = dict[Any, Any]  # The values of widgets by widget, as Gradio passes them in and out.
+REJECTION = (
+    "rejection"  # The key in `Values` of the reason why an upload was replaced with the earlier files.
+)
 EXPECTED_ERRORS = InputError, MemoryError, RuntimeError  # PyTorch reports a lack of memory as RuntimeError.
 
 
@@ -47,6 +60,23 @@ class Page:
         self.weights = {RGB: base, DEPTH: base, FLOW: str(DEFAULT_COMPOSITE_WEIGHTS)}
         self.weights[FLOW if loaded.model.inputs.is_flow else DEPTH] = composite
 
+    def replace_rejected(self, visitor: Visitor, values: Values) -> Values:
+        """Return the values with the earlier files instead of an image or a video that cannot be opened."""
+        for widget in (self.widgets.image, self.widgets.video):
+            if not (upload := values.get(widget)):
+                continue
+            with visitor.checking:
+                if upload["path"] not in visitor.problems:
+                    visitor.problems[upload["path"]] = self._find_problem(visitor, widget, upload["path"])
+            if problem := visitor.problems[upload["path"]]:
+                nothing = dict.fromkeys(self.widgets.files) | {self.widgets.channels: RGB}
+                return values | nothing | visitor.opened | {REJECTION: problem}
+        return values
+
+    def choose_layout(self, visitor: Visitor, values: Values) -> Values:
+        """Show the widgets for a video, or those for an image."""
+        return self.widgets.choose_layout(values[self.widgets.video])
+
     def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
         """Apply an edit to the marks of a visitor, and update the widgets whose state has changed."""
         widgets = self.widgets
@@ -55,6 +85,8 @@ class Page:
         event = values[widgets.event]
         visitor.apply(edit, upload and upload["path"], event and event["order"])
         marks = visitor.marks
+        if marks != before:
+            visitor.notice = None
         changes = self._redraw() | {widgets.work: marks.fingerprint}
         if marks.mode != before.mode or marks.mode != values[widgets.mode]:
             changes[widgets.mode] = marks.mode
@@ -65,6 +97,8 @@ class Page:
             changes[widgets.current] = self.gr.update(choices=names, value=marks.name)
             others = [name for name in marks.names if name != marks.name]
             chosen = {} if values[widgets.target] in others else {"value": next(iter(others), None)}
+            if before.clicks and before.clicks[-1].kind == MERGE and marks.clicks == before.clicks[:-1]:
+                chosen = {"value": before.all_names[before.clicks[-1].into - 1]}  # The merge was undone.
             changes[widgets.target] = self.gr.update(choices=others, **chosen)
         if marks.clicks != before.clicks:
             kinds = list(FORMATS if marks.names else SUPERPIXELS)
@@ -85,10 +119,10 @@ class Page:
         options = {"is_negative": event["is_negative"], "frame": frame, "stroke": stroke}
         return self.edit(visitor, values, lambda marks: add_click(marks, x, y, view, settings, **options))
 
-    def choose_input(self, second: dict | None) -> str:
-        """Return the input that a new second file suggests."""
-        if second is None:
-            return RGB
+    def choose_input(self, second: dict, channels: str) -> Any:
+        """Return the input that a new second file suggests, unless the visitor has chosen its kind."""
+        if channels != RGB:
+            return self.gr.skip()
         return FLOW if looks_like_a_frame(second["path"]) else DEPTH
 
     def announce(self, visitor: Visitor, values: Values) -> Values:
@@ -102,26 +136,75 @@ class Page:
         return self._redraw()
 
     def update(self, visitor: Visitor, values: Values) -> Values:
-        """Show the result for the current marks and settings, or the reason why there is none."""
-        widgets, upload = self.widgets, values[self.widgets.image]
-        marks, shown, changes = visitor.marks.of(upload and upload["path"]), visitor.shown, {}
+        """Show the result for the current marks and settings, and any error at the top of the window."""
+        widgets, changes = self.widgets, self._show_result(visitor, values)
+        visitor.opened = {widget: values[widget] for widget in widgets.files}
+        if REJECTION in values:
+            visitor.notice = Notice(values[REJECTION])
+            changes.pop(widgets.banner, None)  # It outranks an error of the earlier files.
+            changes[widgets.reopened] = {"files": list(visitor.opened.values()), "id": uuid4().hex}
+        if visitor.notice and widgets.banner not in changes:
+            changes[widgets.banner] = visitor.notice.to_html()
+            if visitor.notice.text in visitor.problems.values():
+                changes[widgets.text] = visitor.notice.text
+        return {widgets.banner: ""} | changes
+
+    def _show_result(self, visitor: Visitor, values: Values) -> Values:
+        """Show an image. If a setting or another file cannot be used, its objects are shown without it."""
+        upload = values[self.widgets.image]
+        marks, changes = visitor.marks.of(upload and upload["path"]), dict[Any, Any]()
         self._keep_uploads(visitor, values, marks.file)
+        if marks.file is None:
+            return self._show_message("Upload an image or a video.", keeps_picture=False)
         try:
-            settings = self._read_settings(values, marks)
-            is_same_count = shown is not None and (shown.image, shown.n_spixels) == (
-                settings.image,
+            settings, shown = self._read_settings(values, marks), visitor.shown
+            keeps_level = shown is not None and (shown.image, shown.n_spixels) == (
+                marks.file,
                 settings.n_spixels,
             )
-            output = self._read_output(values, marks, settings, keeps_level=is_same_count)
+            output = self._read_output(values, marks, settings, keeps_level=keeps_level)
             regions, warnings = self.segment(settings)
-            if not is_same_count:
-                changes[widgets.level] = self.gr.update(maximum=settings.n_spixels, value=settings.n_spixels)
-            visitor.shown = settings
+            if not keeps_level:
+                changes[self.widgets.level] = self.gr.update(
+                    maximum=settings.n_spixels, value=settings.n_spixels
+                )
+                values[self.widgets.level] = settings.n_spixels
+            visitor.show(settings)
             visitor.typed_paths |= self._typed_paths(values, settings.image, settings.weights)
             changes |= self._show(visitor, values, settings, marks, output, regions)
             return changes | self._show_warnings(warnings)
         except EXPECTED_ERRORS as error:
-            return changes | self._show_message(self._explain(error), keeps_picture=False)
+            return changes | self._show_error(error) | self._show_fallback(visitor, marks)
+
+    def _show_fallback(self, visitor: Visitor, marks: Marks) -> Values:
+        """Return the visualization with the last usable settings of an image, or else with plain ones."""
+        assert marks.file is not None
+        settings = visitor.shown
+        if settings is None or settings.image != marks.file:
+            settings = Settings(marks.file, None, self.weights[RGB], self.widgets.count.value, 1, None, ())
+        output = Output(
+            CUTOUT if marks.names else OVERLAY, settings.n_spixels, OVERLAYS[0], COLORS[0], None, ""
+        )
+        try:
+            return {
+                self.widgets.picture: self._draw(visitor, settings, marks, output, self.segment(settings)[0])[
+                    0
+                ]
+            }
+        except EXPECTED_ERRORS:  # The image itself is the problem, for example because it is tiny.
+            return {} if settings is visitor.shown else {self.widgets.picture: None}
+
+    def _find_problem(self, visitor: Visitor, widget: Any, path: str) -> str:
+        """Return why an uploaded image or video cannot be opened, or an empty text."""
+        try:
+            self._check_upload(visitor, widget, path)
+        except (*EXPECTED_ERRORS, OSError) as error:
+            return self._explain(error)
+        return ""
+
+    def _check_upload(self, visitor: Visitor, widget: Any, path: str) -> None:
+        reject_videos(Path(path).name)
+        ImageReader().read(Path(path))
 
     def _redraw(self) -> Values:
         return {self.widgets.revision: uuid4().hex}
@@ -149,9 +232,28 @@ class Page:
     def _explain(self, error: Exception) -> str:
         return reword_for_page(hide_uploads(str(error), self.folder)) or "The server ran out of memory."
 
-    def _show_download(self, file: Path, fingerprint: str) -> Values:
+    def _show_download(self, file: Path, fingerprint: str, **details: Any) -> Values:
+        """Offer a file. `unsaved.js` gets the fingerprint of its objects, and the `details`."""
         button = self.gr.update(label=f"Download {file.name}", value=file, interactive=True)
-        return {self.widgets.download: button, self.widgets.offered: fingerprint}
+        return {
+            self.widgets.download: button,
+            self.widgets.offered: json.dumps({"work": fingerprint, **details}),
+        }
+
+    def _describe_request(self, values: Values) -> dict[str, Any]:
+        """Return the values on which the download of an image depends, as the browser can read them."""
+        widgets = self.widgets
+        numbers = {widget.elem_id: values[widget] for widget in widgets.numbers}
+        numbers["level"] = min(numbers["level"], numbers["count"])
+        choices = [
+            each["path"] if isinstance(each, dict) else each for each in map(values.get, widgets.choices)
+        ]
+        return {"kind": values[widgets.kind], "numbers": numbers, "choices": choices}
+
+    def _show_error(self, error: Exception) -> Values:
+        """Return an error instead of the download. The visualization stays."""
+        text = self._explain(error)
+        return self._show_message(text, keeps_picture=True) | {self.widgets.banner: Notice(text).to_html()}
 
     def _show_message(self, text: str, *, keeps_picture: bool) -> Values:
         """Return a message instead of a result, with the download disabled."""
@@ -165,29 +267,37 @@ class Page:
         text = "\n\n".join(map(reword_for_page, warnings))
         return {self.widgets.warning: self.gr.update(value=text, visible=bool(warnings))}
 
+    def _draw(
+        self, visitor: Visitor, settings: Settings, marks: Marks, output: Output, regions: Any
+    ) -> tuple[Path, Path]:
+        """Write the visualization and the download of an image, and remember what the former shows."""
+        objects = None if output.kind in SUPERPIXELS else self.find_objects(marks, regions.labels.shape)
+        name = Path(visitor.typed_paths.get(settings.image, settings.image)).name
+        picture, file = present(regions, objects, marks, output, name, visitor.folder_in(self.folder))
+        view = marks.zoom or View(0, 0, *regions.labels.shape)
+        visitor.add_screen(picture, Screen(view, settings, output.level))
+        return picture, file
+
     def _show(
         self, visitor: Visitor, values: Values, settings: Settings, marks: Marks, output: Output, regions: Any
     ) -> Values:
         """Return the visualization, the download and the texts for the superpixels of an image."""
         widgets, typed = self.widgets, visitor.typed_paths
-        objects = None
-        if output.kind not in SUPERPIXELS:
-            objects = self.find_objects(marks, regions.labels.shape)
         if output.level < settings.n_spixels:
             regions = regions.at(output.level)
-        picture, file = present(
-            regions, objects, marks, output, Path(typed[settings.image]).name, visitor.folder_in(self.folder)
-        )
-        view = marks.zoom or View(0, 0, *regions.labels.shape)
-        visitor.add_screen(picture, Screen(view, settings, output.level))
+        picture, file = self._draw(visitor, settings, marks, output, regions)
         visitor.download = file
         notes = [f"{regions.n_measured} superpixels"]
         if settings.second:
             notes.append(values[widgets.channels])
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
-        fingerprint = "" if objects is None else marks.fingerprint
-        return self._show_download(file, f"{fingerprint}|{values[widgets.kind]}") | {
+        fingerprint = "" if output.kind in SUPERPIXELS else marks.fingerprint
+        details = self._describe_request(values)
+        download = self._show_download(
+            file, fingerprint, saves=saves_work(output.kind, marks.names), **details
+        )
+        return download | {
             widgets.picture: picture,
             widgets.text: ", ".join([*notes, *marks.names]),
             widgets.command: build_command(settings, marks, output, file.name, typed),
@@ -205,7 +315,7 @@ class Page:
                 raise InputError(f"Upload {needed} as the second file, or choose the input {RGB}.")
             missing = 0 if channels == DEPTH and values[widgets.has_holes] else None
             second = SecondFile(values[widgets.second]["path"], channels == FLOW, missing)
-        reject_videos(*(Path(path).name for path in (marks.file, second and second.path) if path))
+            reject_videos(Path(second.path).name)
         return self._read_model_settings(values, marks.file, channels)._replace(
             second=second, focus=marks.focus
         )

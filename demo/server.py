@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 from PIL import Image
 
-from demo.connection import follow_pages
+from demo.connection import discard_partial_uploads, follow_pages
 from demo.layout import STYLE, Widgets
 from demo.listeners import connect_widgets
 from demo.video_page import VideoPage
@@ -83,18 +83,22 @@ def serve(args: Namespace) -> NoReturn:
     logging.getLogger("httpx").setLevel(logging.WARNING)  # Gradio tests its own server with it.
     Image.MAX_IMAGE_PIXELS = int(args.max_megapixels * 5e5)  # Pillow rejects images of twice this size.
     tiff.max_pixels = args.max_megapixels * 1e6
-    if args.host not in ("127.0.0.1", "localhost", "::1"):
+    if args.host not in ("127.0.0.1", "localhost", "::1", "[::1]"):
         logging.warning("--host %s: anyone on the network can open this page and upload files", args.host)
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
+        signal.signal(signal.SIGHUP, signal.getsignal(signal.SIGTERM))  # Closing the terminal stops the page.
     with tempfile.TemporaryDirectory(prefix="superpixels_page_", ignore_cleanup_errors=True) as folder:
         visitors = Visitors()
         app = build_app(args, Path(folder).resolve(), visitors)
         from starlette.middleware import Middleware  # It is installed with Gradio.
 
-        serving = {"server_name": args.host, "server_port": args.port, "share": False, "css": STYLE}
+        host = f"[{args.host}]" if ":" in args.host and "[" not in args.host else args.host  # IPv6
+        serving = {"server_name": host, "server_port": args.port, "share": False, "css": STYLE}
         max_bytes = int(args.max_megapixels * 9e6)  # An uncompressed 16-bit RGBA image has 8 bytes per pixel.
         options = {"max_file_size": max_bytes, "prevent_thread_lock": True}
         options["state_session_capacity"] = 100  # Gradio keeps a copy of the widgets even for a closed page.
         guard = {"middleware": [Middleware(restrict_to_own_files), Middleware(follow_pages, visitors)]}
+        guard["middleware"].append(Middleware(discard_partial_uploads))
         try:
             _, address, _ = app.launch(**serving, **options, app_kwargs=guard, quiet=True)
         except OSError as error:  # Gradio's message names Gradio's options.
@@ -120,5 +124,6 @@ def exit_and_remove(folder: str, status: int) -> NoReturn:
     if sys.platform == "win32":  # Windows cannot replace a running program.
         shutil.rmtree(folder, ignore_errors=True)
         os._exit(status)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The terminal and its shell each send one.
     program = f"import shutil, sys; shutil.rmtree({folder!r}, ignore_errors=True); sys.exit({status})"
     os.execv(sys.executable, [sys.executable, "-I", "-c", program])

@@ -1,9 +1,8 @@
 // Let a download wait for the last edit, and ask before the demo page discards objects that were not downloaded.
 () => {
     const QUESTION = "Your objects have not been downloaded. Discard them?";
-    const CUTOUT = "Objects: cut-out PNG"; // It has neither names nor separate objects, so it saves no work.
     const POLL_INTERVAL = 100; // milliseconds
-    // The elements that close or replace the open file, by the type of their event.
+    // The elements that close the open file or replace its objects, by the type of their event.
     const DISCARDING = {
         click: [
             "#examples button",
@@ -11,39 +10,56 @@
             ".source:has(img) .source-selection button",
             ".source .source-selection button:not(:first-of-type)", // the webcam and the clipboard
         ].join(),
-        change: ":is(.source, #video) input[type=file]",
+        change: ":is(.source, #video) input[type=file], input[type=file][accept='.zip']",
         drop: ".source, #video",
     };
 
     const downloaded = new Set([""]); // fingerprints; the empty one stands for no objects.
     const readField = (id) => document.querySelector(`#${id} input`).value;
     const isMarking = () => window.hasUnsentMarks() || window.connection.nPendingMarks > 0;
+    const isSaved = (work) => downloaded.has(work) || work === readField("loaded");
     let delayedDownload = null;
 
     function hasUnsavedWork() {
         const isRunning = document.querySelector("#progress progress")?.checkVisibility();
-        return !window.connection.isGone && (isRunning || isMarking() || !downloaded.has(readField("work")));
+        return !window.connection.isGone && (isRunning || isMarking() || !isSaved(readField("work")));
+    }
+
+    // The field of a slider is missing until its section has been opened.
+    function differsFromField([id, value]) {
+        const field = document.querySelector(`#${id} input[type=number]`);
+        return field !== null && Math.min(field.value, field.max) !== value;
     }
 
     // A typed name is sent when its field loses the focus, which may be by the click on Download.
-    function isDownloadOutdated(offered, kind) {
+    function isDownloadOutdated({ work, kind, numbers = {}, choices }) {
+        if (Object.entries(numbers).some(differsFromField)) return true;
         if (kind && kind !== readField("kind")) return true;
+        if (choices && JSON.stringify(choices) !== JSON.stringify(window.choices ?? choices)) return true;
         const isRenaming = readField("rename") !== readField("choose");
-        return offered && (isMarking() || isRenaming || offered !== readField("work"));
+        return work && (isMarking() || isRenaming || work !== readField("work"));
+    }
+
+    // The button is disabled while an image is segmented again. An error ends the wait.
+    function downloadLater() {
+        delayedDownload = setTimeout(() => {
+            const button = document.querySelector("button.download");
+            if (!button.disabled) button.click();
+            else if (document.querySelector("#result :is(input, textarea)").value === "Segmenting") downloadLater();
+        }, POLL_INTERVAL);
     }
 
     async function handleDownload(event) {
         if (!event.target.closest(".download:enabled")) return;
         clearTimeout(delayedDownload);
-        const [offered, kind] = readField("offered").split("|");
-        if (isDownloadOutdated(offered, kind)) {
+        const offered = JSON.parse(readField("offered"));
+        if (isDownloadOutdated(offered)) {
             event.preventDefault();
             event.stopImmediatePropagation();
-            delayedDownload = setTimeout(() => document.querySelector("button.download").click(), POLL_INTERVAL);
-            return;
+            return downloadLater();
         }
         // Without a connection, the download fails too.
-        if (kind !== CUTOUT && (await window.connection.report())) downloaded.add(offered);
+        if (offered.saves && (await window.connection.report())) downloaded.add(offered.work);
     }
 
     function askFirst(event) {

@@ -4,12 +4,14 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from demo.annotated_video import AnnotatedVideo, CancelledError, Report
 from demo.clicks import MODES, Marks, Screen, View
 from demo.commands import build_video_command
 from demo.drawing import draw_objects
 from demo.layout import FLOW
+from demo.notices import Notice
 from demo.page import EXPECTED_ERRORS, Page, Values, read_field, save_picture
 from demo.settings import Settings
 from demo.visitor import Edit, Visitor
@@ -23,29 +25,34 @@ class VideoPage(Page):
     """The handlers of the whole page. Without a video, they are those of `Page`."""
 
     def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
-        """Apply an edit. If it undoes a click in a video, go to the frame of that click."""
-        before, file = visitor.marks.clicks, visitor.marks.file
-        changes, video = super().edit(visitor, values, edit), self._find_video(visitor, values)
-        if video and visitor.marks.clicks != before:
-            video.failure = None
-        is_undone = before and (visitor.marks.clicks, visitor.marks.file) == (before[:-1], file)
-        if video and is_undone and before[-1].kind in MODES and not before[-1].found:
-            changes[self.widgets.frame] = before[-1].frame
+        """Apply an edit. If it undoes or redoes a click in a video, go to the frame of that click."""
+        before, changes, after = visitor.marks, super().edit(visitor, values, edit), visitor.marks
+        is_redone = before.undone is not None and before.undone[1].clicks is after.clicks
+        shorter, longer = (before.clicks, after.clicks) if is_redone else (after.clicks, before.clicks)
+        is_step = before.file == after.file and longer and shorter == longer[:-1]
+        if (
+            is_step
+            and self._find_video(visitor, values)
+            and longer[-1].kind in MODES
+            and not longer[-1].found
+        ):
+            changes[self.widgets.frame] = longer[-1].frame
         return changes
 
     def start_propagation(self, visitor: Visitor, values: Values) -> Values:
         """Replace the buttons that start a propagation with the one that cancels it."""
         if video := self._find_video(visitor, values):
-            video.is_cancelled, video.failure, video.progress = False, None, None
+            video.is_cancelled, video.has_failed, video.progress = False, False, None
+        visitor.notice = None
         return self._show_running(True)
 
     def propagate(self, visitor: Visitor, values: Values) -> None:
         """Propagate the keyframes of a visitor. This goes on if the connection drops."""
         video = self._find_video(visitor, values)
-        if video is None or video.failure:  # The search before it may have failed.
+        if video is None or video.has_failed:
             return
         marks, weights = visitor.marks.of(video.upload), self._read_weights(values, FLOW)
-        with self._running(video, "propagation") as report:
+        with self._running(visitor, video, "propagation") as report:
             if not video.is_propagated(marks, weights):
                 video.propagate(marks, weights, self.device, report)
 
@@ -55,7 +62,7 @@ class VideoPage(Page):
         if video is None or shown is None:
             return
         settings = shown._replace(weights=self._read_weights(values, FLOW))
-        with self._running(video, "search") as report:
+        with self._running(visitor, video, "search") as report:
             found = video.find_objects(visitor.marks.of(video.upload), settings, self.device, report)
             video.pending = lambda marks: marks.add_objects(found)
 
@@ -64,7 +71,7 @@ class VideoPage(Page):
         video, upload = self._find_video(visitor, values), values[self.widgets.load]
         if video is None or visitor.shown is None or upload is None:
             return
-        with self._running(video, "loading"):
+        with self._running(visitor, video, "loading"):
             click, names = video.load(Path(upload["path"]), visitor.shown)
             video.pending = lambda marks: marks.load(click, names)
 
@@ -75,6 +82,9 @@ class VideoPage(Page):
             return self.gr.skip()
         edit, video.pending = video.pending, None
         changes, marks = self.edit(visitor, values, edit), visitor.marks
+        if (found := marks.clicks[-1].found) and found.loaded:
+            visitor.notice = Notice(f"Loaded {count_text(len(marks.names), 'object')}.", is_error=False)
+            changes[self.widgets.loaded] = marks.fingerprint
         if marks.name in marks.names and visitor.shown:
             chosen = video.state(marks).objects.get(marks.all_names.index(marks.name) + 1)
             areas = [each.area for each in chosen.layer] if chosen else []
@@ -107,7 +117,7 @@ class VideoPage(Page):
             return self._redraw()
         return self._show_message("Opening the video", keeps_picture=False) | self._redraw()
 
-    def update(self, visitor: Visitor, values: Values) -> Values:
+    def _show_result(self, visitor: Visitor, values: Values) -> Values:
         """Show the current frame with its objects, or the reason why the video cannot be used."""
         widgets, upload, changes = self.widgets, values[self.widgets.video], {}
         video = self._find_video(visitor, values)
@@ -115,20 +125,20 @@ class VideoPage(Page):
             visitor.close_video()
             changes = self._show_no_video()
         if not upload:
-            return changes | super().update(visitor, values)
+            return changes | super()._show_result(visitor, values)
         self._keep_uploads(visitor, values, upload["path"])
         try:
             if video is None:
-                video = AnnotatedVideo(
-                    upload["path"], self.folder, widgets.max_frame_megapixels, self.segment
-                )
+                video, visitor.next_video = visitor.next_video, None
+                if video is None or video.upload != upload["path"]:
+                    video = self._open_video(upload["path"])
                 visitor.video, values[widgets.frame] = video, 0
                 changes[widgets.timeline] = self.gr.update(visible=True)
                 changes[widgets.frame] = self.gr.update(maximum=len(video.frames) - 1, value=0)
             return changes | self._show_frame(visitor, values, video)
         except (*EXPECTED_ERRORS, OSError) as error:
             visitor.lacks_superpixels = False  # No frame is shown.
-            return changes | self._show_message(self._explain(error), keeps_picture=False)
+            return changes | self._show_error(error)
 
     def segment_frame(self, visitor: Visitor, values: Values) -> Values:
         """Segment the frame on the screen, and draw it again. Browsing thus does not wait for superpixels."""
@@ -137,11 +147,22 @@ class VideoPage(Page):
         try:
             self.segment(visitor.shown)
         except (*EXPECTED_ERRORS, OSError) as error:  # Closing the video also deletes the frame.
-            return self._show_warnings([self._explain(error)]) if visitor.video else self.gr.skip()
+            notice = Notice(self._explain(error))
+            changes = self._show_warnings([notice.text]) | {self.widgets.banner: notice.to_html()}
+            return changes if visitor.video else self.gr.skip()
         return self._redraw() if visitor.lacks_superpixels else self.gr.skip()
 
+    def _check_upload(self, visitor: Visitor, widget: Any, path: str) -> None:
+        if widget is self.widgets.video:
+            visitor.next_video = self._open_video(path)
+        else:
+            super()._check_upload(visitor, widget, path)
+
+    def _open_video(self, path: str) -> AnnotatedVideo:
+        return AnnotatedVideo(path, self.folder, self.widgets.max_frame_megapixels, self.segment)
+
     @contextmanager
-    def _running(self, video: AnnotatedVideo, task: str) -> Iterator[Report]:
+    def _running(self, visitor: Visitor, video: AnnotatedVideo, task: str) -> Iterator[Report]:
         """Keep the progress of a long task, and the reason if it fails, for the page to show."""
 
         def report(stage: str, n_finished: int, n_frames: int) -> None:
@@ -150,9 +171,9 @@ class VideoPage(Page):
         try:
             yield report
         except CancelledError:
-            video.failure = f"The {task} was cancelled."
+            video.has_failed, visitor.notice = True, Notice(f"The {task} was cancelled.")
         except (*EXPECTED_ERRORS, OSError) as error:
-            video.failure = self._explain(error)
+            video.has_failed, visitor.notice = True, Notice(self._explain(error))
 
     def _find_video(self, visitor: Visitor, values: Values) -> AnnotatedVideo | None:
         """Return the video of a visitor, if it is open and has not been replaced."""
@@ -189,13 +210,14 @@ class VideoPage(Page):
         widgets, marks = self.widgets, visitor.marks.of(video.upload)
         frame = read_field(widgets.frame, values, len(video.frames) - 1)
         settings = self._read_model_settings(values, str(video.frames[frame]), FLOW)
-        visitor.shown = settings = settings._replace(is_frame=True, focus=marks.in_frame(frame).focus)
+        settings = settings._replace(is_frame=True, focus=marks.in_frame(frame).focus)
+        visitor.show(settings)
         visitor.typed_paths |= self._typed_paths(values, video.upload, settings.weights)
         keyframes, result = video.state(marks).keyframes, video.find_result(marks) if marks.names else None
         if result is not None and video.is_propagated(marks, settings.weights):
             text = f"{count_text(len(video.frames), 'mask')} of {', '.join(marks.names)}."
             names = [name if name in marks.names else "" for name in marks.all_names]
-            changes = self._show_download(video.archive(result, names), marks.fingerprint)
+            changes = self._show_download(video.archive(result, names), marks.fingerprint, saves=True)
             command = build_video_command(video.upload, result, visitor.typed_paths)
             changes |= {widgets.text: text, widgets.command: command}
         elif result is not None and result.weights != settings.weights:
@@ -205,7 +227,8 @@ class VideoPage(Page):
             text = f"{', '.join(marks.names)}. Press Propagate." if marks.names else "Click an object."
             changes = self._show_message(text, keeps_picture=True)
         warnings = list(result.warnings) if result else []
-        changes |= self._show_warnings([video.failure] if video.failure else warnings)
+        notice = visitor.notice
+        changes |= self._show_warnings([notice.text] if notice and notice.is_error else warnings)
         overlay = result.overlay if result else None
         if overlay != video.played:  # The player would otherwise start again with each click.
             changes[widgets.player] = self.gr.update(value=overlay, visible=overlay is not None)

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from demo.annotated_video import AnnotatedVideo
-from demo.clicks import FOCUS, Marks, Screen
+from demo.clicks import Marks, Screen
 from demo.downloads import CUTOUT, OVERLAY, SUPERPIXELS
+from demo.notices import Notice
 from demo.settings import Settings
 
 Edit = Callable[[Marks], Marks]
@@ -51,6 +52,14 @@ class Visitor:
         The path of each input in a command. An object may need an upload that has since been replaced.
     video : AnnotatedVideo or None
         The open video.
+    next_video : AnnotatedVideo or None
+        A new upload that has been checked, until the page shows it.
+    opened : dict
+        The values of `Widgets.files` when an image or a video was last accepted, by widget.
+    problems : dict
+        Why each checked upload cannot be opened, by its path. The text is empty for a usable one.
+    notice : Notice or None
+        The outcome of the last task or upload, until the marks or the settings change.
     screens : dict
         What the last visualizations show, by their paths.
     lacks_superpixels : bool
@@ -70,6 +79,11 @@ class Visitor:
         self.shown: Settings | None = None
         self.typed_paths: dict[str, str] = {}
         self.video: AnnotatedVideo | None = None
+        self.next_video: AnnotatedVideo | None = None
+        self.opened: dict[Any, Any] = {}
+        self.problems: dict[str, str] = {}
+        self.checking = threading.Lock()  # Several requests name a new upload, which is checked once.
+        self.notice: Notice | None = None
         self.screens: dict[str, Screen] = {}
         self.lacks_superpixels = False
         self.uploads: set[str] = set()
@@ -82,9 +96,8 @@ class Visitor:
 
     @property
     def download_kind(self) -> str:
-        """The kind of download that shows the effect of the last click, in the format last chosen for it."""
-        shows_objects = bool(self.marks.names) and self.marks.clicks[-1].kind != FOCUS
-        return self._object_kind if shows_objects else self._superpixel_kind
+        """The format that was last chosen for objects, or for superpixels while there is no object."""
+        return self._object_kind if self.marks.names else self._superpixel_kind
 
     @property
     def needed_files(self) -> set[str]:
@@ -99,6 +112,12 @@ class Visitor:
             self._folder = Path(tempfile.mkdtemp(dir=parent))
             weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         return self._folder
+
+    def show(self, settings: Settings) -> None:
+        """Note the settings on the screen. Other settings, or another frame, end an error."""
+        if settings != self.shown and self.notice and self.notice.is_error:
+            self.notice = None
+        self.shown = settings
 
     def add_screen(self, picture: Path, screen: Screen) -> None:
         """Remember what a visualization shows."""

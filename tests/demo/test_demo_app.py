@@ -1,5 +1,6 @@
 """The demo page: its server as a program, used by other programs and in a real browser."""
 
+import http.client
 import json
 import os
 import re
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import time
 import zipfile
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 
 import numpy as np
 import pytest
@@ -166,7 +167,7 @@ def test_pixels_without_data_are_skipped(ask, tmp_path):
     np.testing.assert_array_equal(np.load(download) < 0, (image == 0).all(axis=2))
 
 
-def test_errors_clear_the_result(ask, tmp_path):
+def test_errors_clear_the_download_and_keep_the_image(ask, tmp_path):
     image, large, broken = (tmp_path / name for name in ("image.png", "large.png", "broken.jpg"))
     Image.fromarray(make_quadrants()[0]).save(image)
     Image.new("RGB", (500, 500)).save(large)
@@ -187,7 +188,7 @@ def test_errors_clear_the_result(ask, tmp_path):
         ({"count": None}, "Superpixels: expected 10 to 2000, got nothing"),
     ):
         picture, text, download, command = ask(**{"image": image} | request)
-        assert (picture, download, command) == (None, None, None)
+        assert (picture is None, download, command) == ("image" in request, None, None)
         assert reason in text
         assert "superpixels_page_" not in text
     assert ask(image)[1] == "30 superpixels"
@@ -240,6 +241,7 @@ class Browser:
 
         self.page, self.expect = page, expect
         self.picture, self.command = page.locator(".result img"), page.locator(".command textarea")
+        self.banner = page.locator("#banner p")
         self.button = page.get_by_role("button", name="Download")
         page.set_viewport_size({"width": width, "height": height})
         self.questions, self.agrees = [], True
@@ -302,6 +304,21 @@ class Browser:
             archive.extractall(folder)
         return read_masks(folder / "masks")
 
+    def rename(self, name):
+        self.page.get_by_label("Name").fill(name)
+        self.page.get_by_label("Name").press("Enter")
+
+    def load(self, archive):
+        with self.page.expect_file_chooser() as opened:
+            self.press("Load saved work")
+        opened.value.set_files(archive)
+
+    def wait_for_banner(self, text):
+        """Wait for a message that needs no scrolling, and make sure that the visualization stays."""
+        self.expect(self.banner).to_contain_text(text)
+        self.expect(self.banner).to_be_in_viewport(ratio=1)
+        self.expect(self.picture).to_have_js_property("naturalWidth", 1000)
+
     def press(self, name):
         self.page.get_by_role("button", name=name, exact=True).click()
 
@@ -359,8 +376,8 @@ def test_fast_clicks_on_two_touching_objects(page, tmp_path):
         assert iou(labels == labels[60, 130], truth == 2) > 0.9
     run_command(browser.command.input_value(), tmp_path)
     assert (tmp_path / file.name).read_text() == file.read_text()
-    browser.press("Undo")
-    browser.press("Undo")
+    for _ in range(3):  # the name and two clicks
+        browser.press("Undo")
     browser.wait_for("200 superpixels, object 1")
     browser.press("Clear")
     browser.wait_for("200 superpixels")
@@ -413,7 +430,7 @@ def test_negative_clicks_and_keys(page):
     wait_for_clicks("positive", *5 * ["negative"], "positive")
     page.get_by_label("Name").press("z")  # Keys in a text field are no shortcuts.
     page.get_by_label("Name").press("Enter")
-    for key in ("z", "Control+z", "Meta+z", "Control+Shift+z", "Alt+z", "Control+n"):
+    for key in ("z", "z", "z", "y", "Control+Shift+z", "z", "Control+z", "Meta+z", "Alt+z", "Control+n"):
         page.keyboard.press(key)
     browser.click(0.7, 0.5)
     wait_for_clicks("positive", *3 * ["negative"], "positive")
@@ -673,12 +690,24 @@ def test_a_download_is_continued_and_a_double_click_deletes_one_object(page, tmp
     page.get_by_label("Name").press("Enter")
     browser.wait_for("4 masks of object 1, Boeing 747.")
     saved = browser.download_masks(tmp_path / "saved")
-    browser.press("Clear all frames")
-    browser.wait_for("Click an object.")
-    with page.expect_file_chooser() as opened:
-        browser.press("Load saved work")
-    opened.value.set_files(shutil.make_archive(tmp_path / "work", "zip", tmp_path / "saved"))
+    archive = shutil.make_archive(tmp_path / "work", "zip", tmp_path, "saved")  # with the enclosing folder
+    browser.rename("unsaved")
+    browser.wait_for("4 masks of object 1, unsaved.")
+    browser.agrees = False
+    browser.load(archive)
+    wait_until(lambda: page.wait_for_timeout(1) or browser.questions == ["confirm"])
+    browser.wait_for("4 masks of object 1, unsaved.")
+    browser.agrees = True
+    (tmp_path / "damaged.zip").write_text("This is not a ZIP file.")
+    browser.load(tmp_path / "damaged.zip")
+    browser.wait_for_banner("damaged.zip is not a readable")
+    browser.load(archive)
+    browser.wait_for_banner("Loaded 2 objects.")
     browser.wait_for("4 masks of object 1, Boeing 747.")
+    browser.expect(page.locator("#progress")).to_be_hidden()
+    assert page.evaluate(
+        "dispatchEvent(new Event('beforeunload', {cancelable: true}))"
+    )  # Nothing is unsaved.
     page.locator("#delete").dblclick()
     browser.press("Propagate")
     browser.wait_for("4 masks of Boeing 747.")
@@ -866,3 +895,139 @@ def test_the_page_asks_before_it_discards_work_and_says_if_it_is_gone(page, tmp_
     page.request.post(report.value.url.replace("/page/open", "/page/closed"))
     browser.press("Propagate")
     browser.expect(page.locator("#notice")).to_contain_text("The work of this page is gone")
+
+
+def test_undo_and_redo_take_a_rename_as_a_step(page, tmp_path):
+    browser = Browser(page, 1366, 768)
+    browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
+    for name, (x, y) in {"cup": (130, 20), "tin": (30, 30), "bowl": (130, 68)}.items():
+        page.keyboard.press("n")
+        browser.click(x / 160, y / 96)
+        browser.wait_for(re.compile(r"\d$"))
+        browser.rename(name)
+        browser.wait_for(re.compile(f"{name}$"))
+    browser.press("Delete")
+    browser.wait_for("200 superpixels, cup, tin")
+    browser.rename("bowl")
+    browser.wait_for("200 superpixels, cup, bowl")
+    for button, names in (("Undo", "tin"), ("Undo", "tin, bowl"), ("Redo", "tin"), ("Redo", "bowl")):
+        browser.press(button)
+        browser.wait_for(f"200 superpixels, cup, {names}")
+    for _ in range(2):
+        browser.press("Undo")
+    browser.wait_for("200 superpixels, cup, tin, bowl")
+    browser.choose("Object to merge into")
+    page.get_by_role("option", name="tin").click()
+    browser.press("Merge into")
+    browser.wait_for("200 superpixels, cup, tin")
+    browser.press("Undo")
+    browser.wait_for("200 superpixels, cup, tin, bowl")
+    browser.expect(page.get_by_label("Object to merge into")).to_have_value("tin")
+
+    browser.download("Objects: mask", "--format mask", tmp_path)  # It lacks the names.
+    browser.agrees = False
+    page.get_by_role("button", name="Remove Image").first.click()
+    assert browser.questions == ["confirm"]
+
+
+def test_a_download_has_the_number_that_was_just_typed(page, tmp_path):
+    browser, count = Browser(page, 1366, 768), page.get_by_label("number input for Superpixels")
+    browser.download("Superpixels: label map", "--save_labels", tmp_path)
+    count.fill("35")
+    browser.wait_for("35 superpixels")
+    with page.expect_download() as started:
+        count.evaluate("""(field) => {
+            field.value = "350";
+            field.dispatchEvent(new Event("input", {bubbles: true}));
+            document.querySelector("button.download").click();
+        }""")
+    assert np.load(started.value.path()).max() + 1 == 350
+    count.fill("")
+    count.press_sequentially("120", delay=200)
+    with page.expect_download() as started:
+        browser.button.click()
+    assert np.load(started.value.path()).max() + 1 == 120
+
+
+def test_an_error_is_visible_and_keeps_the_image_and_the_chosen_input(page, tmp_path):
+    browser, frames = Browser(page, 1366, 650), make_two_disks(2)[0]
+    browser.upload(frames[0], tmp_path / "first.png")
+    browser.choose("RGB + flow")
+    browser.wait_for_banner("Upload the next frame")
+    Image.fromarray(frames[1]).convert("L").save(tmp_path / "gray.png")
+    page.locator("#second input[type=file]").set_input_files(tmp_path / "gray.png")
+    browser.wait_for("200 superpixels, RGB + flow")
+    browser.expect(browser.banner).to_be_hidden()
+    browser.click(30 / 160, 30 / 96)
+    browser.wait_for("200 superpixels, RGB + flow, object 1")
+
+    damaged = tmp_path / "<b>{{damaged}}.mp4"
+    damaged.write_text("This is not a video.")
+    page.locator("#video input[type=file]").set_input_files(damaged)
+    browser.wait_for_banner("damaged")
+    browser.expect(page.locator("#second")).to_contain_text("gray")
+    browser.rename("superpixel")
+    browser.wait_for("200 superpixels, RGB + flow, superpixel")
+    browser.choose("File to download")
+    page.get_by_role("option", name="Objects: labelme").click()
+    browser.wait_for_banner("Choose another name")
+    browser.rename("disk")
+    browser.wait_for("200 superpixels, RGB + flow, disk")
+    page.get_by_role("button", name="Model and settings").click()
+    page.locator("#weights input[type=file]").set_input_files(shutil.copy(damaged, tmp_path / "wrong.pth"))
+    browser.wait_for_banner("wrong.pth")
+
+
+def test_a_damaged_image_does_not_close_the_video(page, tmp_path):
+    browser = Browser(page, 390, 844)
+    browser.upload_video(make_two_disks(2)[0], tmp_path / "clip.mp4")
+    browser.wait_for("Click an object.")
+    browser.wait_for_frame(0)
+    browser.click(30 / 160, 30 / 96)
+    browser.wait_for("object 1. Press Propagate.")
+    (tmp_path / "damaged.png").write_text("This is not an image.")
+    page.locator(".source input[type=file]").set_input_files(tmp_path / "damaged.png")
+    browser.wait_for_banner("damaged.png is not a readable image")
+    browser.expect(page.locator("#video")).to_contain_text("clip")
+    browser.press("Propagate")
+    browser.wait_for("2 masks of object 1.")
+    browser.expect(browser.banner).to_be_hidden()
+
+
+def test_an_interrupted_upload_is_removed(server_folder):
+    def find_uploads():
+        with suppress(FileNotFoundError):
+            return [
+                file
+                for file in server_folder.glob("*/tmp*")
+                if file.is_file() and file.stat().st_size > 10**5
+            ]
+
+    start = b'--b\r\nContent-Disposition: form-data; name="files"; filename="a.mp4"\r\n\r\n'
+    headers = {"Content-Type": "multipart/form-data; boundary=b", "Content-Length": "1000000"}
+    with closing(http.client.HTTPConnection("127.0.0.1", PORT)) as connection:
+        connection.request("POST", "/gradio_api/upload", start + bytes(500_000), headers)
+        wait_until(find_uploads)
+    wait_until(lambda: find_uploads() == [])
+
+
+def test_closing_the_terminal_removes_the_files_of_a_page_on_the_ipv6_loopback(tmp_path):
+    try:
+        with socket.socket(socket.AF_INET6) as free:
+            free.bind(("::1", 0))
+            host, port = "::1", free.getsockname()[1]
+    except OSError:  # The machine has no IPv6.
+        host, port = "127.0.0.1", PORT + 1
+    command = [sys.executable, cli.REPO_ROOT / "demo_app.py", f"--host={host}", f"--port={port}"]
+    options = {"env": os.environ | {"TMPDIR": str(tmp_path)}, "stdout": subprocess.PIPE}
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
+    with subprocess.Popen(command, **options) as server:
+        try:
+            assert server.stdout.readline().startswith(b"page at")
+            assert list(tmp_path.glob("superpixels_page_*"))
+            server.send_signal(signal.SIGHUP)
+            assert server.wait(60) == 128 + signal.SIGHUP
+        finally:
+            signal.signal(signal.SIGHUP, before)
+            server.kill()
+    assert not list(tmp_path.glob("superpixels_page_*"))

@@ -146,6 +146,23 @@ def test_clear_can_be_undone():
     assert marks.clear().of("b.png").undo().clicks == ()
 
 
+def test_each_step_can_be_undone_and_redone():
+    rename = partial(Marks.rename, name="cat")
+    steps = click_at(1, 1), rename, click_at(2, 2), Marks.delete, click_at(3, 3), rename, Marks.clear
+    history = [edited(*steps[:n]) for n in range(len(steps) + 1)]
+    marks = history[-1]
+    for expected in history[-2::-1]:
+        marks = marks.step_back()
+        assert marks.clicks == expected.clicks
+    marks = marks.step_back()  # one too many
+    for expected in history[1:]:
+        marks = marks.redo()
+        assert marks.clicks == expected.clicks
+    for later in (click_at(4, 4), partial(Marks.rename, name="dog")):
+        changed = later(history[3].step_back())
+        assert changed.redo() == changed
+
+
 @pytest.mark.parametrize("mode", [CUT_OUT, ZOOM])
 def test_a_negative_click_and_its_undo_keep_the_mode(mode):
     marks = edited(click_at(1, 1), set_mode(mode), partial(click_at(2, 2), is_negative=True))
