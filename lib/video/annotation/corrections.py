@@ -15,9 +15,9 @@ from scipy import ndimage
 from lib.video.annotation.runs import Runs
 from lib.video.annotation.source import VideoSource
 from lib.video.annotation.state import (
-    CARRIED,
     DENIED,
-    STATED,
+    PROPAGATED,
+    USER_SET,
     Edit,
     Layer,
     State,
@@ -81,7 +81,7 @@ def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progr
         ranks = edit.ranks.decode()
         keyframes[edit.frame] = keep_stated(keyframes.get(edit.frame, ranks), ranks)
     layer = len(own.layer) * [Runs.encode(np.zeros(own.layer[0].shape, bool))]
-    if numbers := {idx: ranks.max() % CARRIED for idx, ranks in keyframes.items() if ranks.max() > 0}:
+    if numbers := {idx: ranks.max() % PROPAGATED for idx, ranks in keyframes.items() if ranks.max() > 0}:
         masks = {idx: (ranks > 0).astype(np.int32) for idx, ranks in keyframes.items()}
         for edit in {edit.frame: edit for edit in own.edits}.values():  # The object has the value 1.
             others = edit.others.decode()
@@ -90,15 +90,15 @@ def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progr
         carried = progress("propagating", source.propagate(masks, guessed, progress), len(layer))
         for idx, mask in enumerate(carried):
             nearest = min(sorted(numbers), key=lambda key: abs(key - idx))
-            layer[idx] = Runs.encode(mask).select(1, CARRIED + numbers[nearest])
+            layer[idx] = Runs.encode(mask).select(1, PROPAGATED + numbers[nearest])
     return tuple(Runs.encode(keyframes[idx]) if idx in keyframes else each for idx, each in enumerate(layer))
 
 
 def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: StageProgress) -> Layer:
     """Return the layer of a found object after an edit. Only the parts that the edit names are followed."""
     before, stated, result = layer[edit.frame].decode(), edit.ranks.decode(), list(layer)
-    was_own, is_given = before > 0, stated >= STATED
-    rank = edit.number + CARRIED * edit.takes  # A part of the background stays behind passing objects.
+    was_own, is_given = before > 0, stated >= USER_SET
+    rank = edit.number + PROPAGATED * edit.takes  # A part of the background stays behind passing objects.
 
     def follow(part: np.ndarray, whole: np.ndarray) -> Track:
         key = Runs.encode(part), Runs.encode(whole & ~part)
@@ -155,7 +155,7 @@ def _limit_removal(track: Track, start: int, layer: Layer) -> Iterator[tuple[int
         size = track[start].area
         for idx in takewhile(track.__contains__, frames):
             ranks, mask = layer[idx].decode(), track[idx].decode() > 0
-            if _covers(ranks >= STATED, track[idx]):
+            if _covers(ranks >= USER_SET, track[idx]):
                 reached = {key: reached[key] for key in _keep_nearer(list(reached), start, idx)}
                 break
             if track[idx].area > _MAX_GROWTH * size:

@@ -17,11 +17,11 @@ from lib.video.annotation.runs import Runs
 MAX_LABEL = 2**16 - 1
 
 # A pixel of a layer has one of these ranks, or 0 if it is not a part of the object. The number of its step is
-# added to `CARRIED` and `STATED`. A search subtracts it from `CARRIED`, so found objects lie below the rest.
-# Lower still is a part that was taken from the background, whose rank is just the number of its step.
+# added to `PROPAGATED` and `USER_SET`. A search subtracts it from `PROPAGATED`, so found objects lie below
+# the rest. Lower still is a part that was taken from the background, whose rank is the number of its step.
 DENIED = -1  # The user has stated that the pixel is not a part of the object.
-CARRIED = 100_000_000  # The pixel comes from the edit of another frame.
-STATED = 2 * CARRIED  # The user has given the pixel to the object.
+PROPAGATED = 100_000_000  # The pixel comes from the edit of another frame.
+USER_SET = 2 * PROPAGATED  # The user has given the pixel to the object.
 
 Layer = tuple[Runs, ...]  # the ranks in each frame
 Track = dict[int, Runs]  # the mask of a part in the frames that show it
@@ -124,7 +124,7 @@ class State:
         """Return the pixels (H, W) of a frame whose labels the user has not stated."""
         is_given, is_background = np.zeros(self.shape[1:], bool), np.ones(self.shape[1:], bool)
         for ranks in (each.layer[idx].decode() for each in self.objects.values()):
-            is_given |= ranks >= STATED
+            is_given |= ranks >= USER_SET
             is_background &= ranks == DENIED
         return ~(is_given | is_background)
 
@@ -161,7 +161,7 @@ class State:
         others, takes = np.zeros(mask.shape, np.int32), False
         for key in sorted(self.objects.keys() - {label}):
             ranks = self.objects[key].layer[idx].decode()
-            others[ranks >= STATED] = key
+            others[ranks >= USER_SET] = key
             takes |= bool(self.objects[key].keyframes or np.any(ranks[mask] > 0))
         state = self.edit_object(idx, label, mask, np.ones_like(mask), others, takes=takes)
         return replace(state, histories={key: each for key, each in self.histories.items() if key != idx})
@@ -172,13 +172,13 @@ class State:
         """Return the state with an object's mask (H, W), of which the user has stated the named pixels."""
         own = self.objects.get(label) or VideoObject(self.shape[0] * (Runs.encode(np.zeros_like(mask)),))
         number = len(self.steps)
-        ranks = np.select([is_named & mask, is_named, mask], [STATED + number, DENIED, CARRIED + number])
+        ranks = np.select([is_named & mask, is_named, mask], [USER_SET + number, DENIED, PROPAGATED + number])
         edit = Edit(idx, number, Runs.encode(ranks), Runs.encode(others * ~mask), takes)
         return self._replace_objects({**self.objects, label: own.edit(edit)}, idx)
 
     def add_found(self, tracks: Mapping[int, Sequence[Runs]]) -> Self:
         """Return the state with found objects, given the binary masks of each new label in all frames."""
-        objects, rank = dict(self.objects), CARRIED - len(self.steps) - 1
+        objects, rank = dict(self.objects), PROPAGATED - len(self.steps) - 1
         for label, masks in tracks.items():
             layer = tuple(mask.select(1, rank) for mask in masks)
             objects[label] = VideoObject(layer, found=layer)
@@ -209,10 +209,10 @@ class State:
         A carried edit outranks those from before an object was added, because a new object may be split off
         an older one. Among the others, the nearest edit wins, and then the latest one.
         """
-        if not CARRIED <= rank < STATED:
+        if not PROPAGATED <= rank < USER_SET:
             return (rank,)
-        step = self.steps[rank - CARRIED]
-        return CARRIED, step.n_added, -abs(step.frame - idx), rank
+        step = self.steps[rank - PROPAGATED]
+        return PROPAGATED, step.n_added, -abs(step.frame - idx), rank
 
     def _replace_objects(self, objects: Mapping[int, VideoObject], idx: int = 0) -> Self:
         n_added = self.steps[-1].n_added if self.steps else 0
@@ -223,7 +223,7 @@ class State:
 
 def is_stated(ranks: np.ndarray) -> np.ndarray:
     """Return True for the pixels that the user has given to an object, or has taken from it."""
-    return (ranks >= STATED) | (ranks == DENIED)
+    return (ranks >= USER_SET) | (ranks == DENIED)
 
 
 def keep_stated(earlier: np.ndarray, later: np.ndarray) -> np.ndarray:

@@ -23,7 +23,7 @@ from lib.runtime.errors import InputError, size_text
 from lib.video.annotation.mask_folder import Keyframe, MaskFolder, choose_format
 from lib.video.annotation.mask_reader import MaskReader
 from lib.video.annotation.runs import Runs
-from lib.video.annotation.state import CARRIED, Edit, State, Step, VideoObject
+from lib.video.annotation.state import PROPAGATED, Edit, State, Step, VideoObject
 from lib.video.annotation.video_record import EDITS, RECORD, check_video, name_masks, read_json, unpack_bytes
 from lib.video.regions import StageProgress
 
@@ -131,7 +131,7 @@ def _from_json(stored: Mapping[str, Any], shape: tuple[int, int, int]) -> State:
     for values, lengths in (runs.table for runs in maps):
         if lengths.min() < 1 or lengths.sum() != shape[1] * shape[2]:
             raise InputError(f"has a map that does not fit frames of {size_text(shape[1:])} pixels")
-        if np.any(values[values >= CARRIED] % CARRIED >= len(steps)):
+        if np.any(values[values >= PROPAGATED] % PROPAGATED >= len(steps)):
             raise InputError("has a map that refers to a missing step")
 
     def convert(own: Mapping[str, Any]) -> VideoObject:
