@@ -98,8 +98,8 @@ def build_parser() -> argparse.ArgumentParser:
     data.add_argument(
         "--data_root",
         type=Path,
-        help="use your own images with ground truth, from a folder or zip file; if it has split "
-        "folders, only val is used",
+        help="use your own images with ground truth, from a folder, a zip file or a table of samples "
+        "(CSV); if it has split folders, only val is used",
     )
     cli.add_shared(data, "davis_root")
     cli.add_shared(parser, *cli.FOLDER_OPTIONS, "davis_optflow_folder", "optflow_method", "device")

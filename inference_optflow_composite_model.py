@@ -4,6 +4,9 @@ The default model takes optical flow. Images need --flow; for a video, the flow 
 With --extra or --extra_bands, the default base model uses these channels without any training, unless
 --comp_model_weights names a composite that was trained on them. If it names a base model, that model uses the
 flow without any training.
+
+The model is a FusionSSNModel or a CompositeSSNModel (model.py). A Segmenter (lib/segmenter.py) runs it on
+each image, in the loops of lib/inference/image_files.py and lib/inference/video_files.py.
 """
 
 from __future__ import annotations
