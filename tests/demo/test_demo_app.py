@@ -528,24 +528,23 @@ def test_superpixels_with_focus_and_depth(page, tmp_path):
     assert not np.array_equal(with_depth, rgb_only)
 
 
-def test_depth_and_its_warning_end_with_their_image(page, tmp_path):
-    depth = np.pad(np.uint16(900 + 200 * make_quadrants(40, 72)[1]), 10)  # The padding is a hole.
+def test_depth_and_its_error_end_with_their_image(page, tmp_path):
+    depth = np.pad(np.uint8(90 + 20 * make_quadrants(40, 72)[1]), 10)  # The padding may be a hole.
     Image.fromarray(depth).save(tmp_path / "depth.png")
-    browser, warning, requests = Browser(page, 1366, 768), page.get_by_label("Warning"), []
+    browser, error, requests = Browser(page, 1366, 768), page.locator("#banner p"), []
     browser.upload(make_quadrants()[0], tmp_path / "first.png")
     page.locator("#second input[type=file]").set_input_files(tmp_path / "depth.png")
-    browser.expect(warning).to_have_value(re.compile(f'holes.*check "{HOLES_LABEL}"'))
-    browser.expect(warning).to_be_in_viewport()
+    browser.wait_for_banner(re.compile(f'holes.*check "{HOLES_LABEL}".*--extra_missing -1'))
     browser.choose(HOLES_LABEL)
     browser.wait_for_command("--extra_missing 0")
-    browser.expect(warning).to_be_hidden()
+    browser.expect(error).to_be_hidden()
     page.get_by_role("checkbox", name=HOLES_LABEL).uncheck()
-    browser.expect(warning).to_be_visible()
+    browser.expect(error).to_be_visible()
 
     page.on("request", lambda request: requests.append(request.post_data_buffer or b""))
     browser.upload(make_quadrants(seed=1)[0], tmp_path / "second.png")
     browser.wait_for("200 superpixels")
-    browser.expect(warning).to_be_hidden()
+    browser.expect(error).to_be_hidden()
     browser.expect(page.get_by_label("RGB", exact=True)).to_be_checked()
     browser.expect(page.locator("#second")).not_to_contain_text("depth")
     assert not [body for body in requests if b"second.png" in body and b"depth.png" in body]

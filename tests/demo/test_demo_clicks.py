@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 from hypothesis import given, settings, strategies as st
+from matplotlib import colormaps
 from PIL import Image
 from skimage.data import astronaut
 
@@ -22,7 +23,6 @@ from demo.clicks import CUT_OUT, NOT_THIS, ZOOM, Click, Marks, Stroke, View, add
 from demo.connection import follow_pages
 from demo.downloads import MASK, OVERLAY
 from demo.drawing import draw_objects
-from demo.notices import HOLES_LABEL, reword_for_page
 from demo.objects import cut_out, replay
 from demo.segmenting import RecentObjects, RecentSuperpixels
 from demo.settings import SecondFile, Settings
@@ -413,14 +413,14 @@ def test_the_cache_keeps_only_its_limit_and_no_image_behind_a_view(portrait_sett
 
 def test_each_result_keeps_its_warnings(portrait_settings, tmp_path):
     """The library logs a warning only once, and a cached result logs nothing."""
-    depth = np.pad(np.uint16([[900, 1200], [1100, 1000]]).repeat(100, axis=0).repeat(100, axis=1), 28)
+    depth = colormaps["viridis"](np.indices((256, 256)).mean(axis=0) / 255, bytes=True)[..., :3]
     Image.fromarray(depth).save(tmp_path / "depth.png")
     segment = RecentSuperpixels("cpu", tmp_path)
-    with_holes = portrait_settings._replace(second=SecondFile(str(tmp_path / "depth.png"), False))
-    for each in (with_holes, with_holes._replace(n_spixels=20), with_holes):
+    colored = portrait_settings._replace(second=SecondFile(str(tmp_path / "depth.png"), False))
+    for each in (colored, colored._replace(n_spixels=20), colored):
         (warning,) = segment(each)[1]
-        assert f'check "{HOLES_LABEL}"' in reword_for_page(warning)
-    assert segment(with_holes._replace(second=with_holes.second._replace(missing=0)))[1] == []
+        assert "false colors" in warning
+    assert segment(portrait_settings)[1] == []
 
 
 @pytest.mark.slow
