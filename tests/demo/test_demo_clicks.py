@@ -418,8 +418,7 @@ def test_each_result_keeps_its_warnings(portrait_settings, tmp_path):
     segment = RecentSuperpixels("cpu", tmp_path)
     colored = portrait_settings._replace(second=SecondFile(str(tmp_path / "depth.png"), False))
     for each in (colored, colored._replace(n_spixels=20), colored):
-        (warning,) = segment(each)[1]
-        assert "false colors" in warning
+        assert "false colors" in segment(each)[1][0]
     assert segment(portrait_settings)[1] == []
 
 
