@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from unicodedata import normalize
 
 from lib.datasets.channels import Source, ValueFile, fill_gaps
 from lib.datasets.samples import UNSPLIT, Sample, group_videos
@@ -242,7 +243,8 @@ def _read_sample(row: Row, files: _Files, n_sources: int) -> Sample:
     if _LEADS_OUT.search(row["name"]):
         raise InputError(f"the name {row['name']} leads out of the folder of the results")
     flow = FrameFiles(forward, backward, uses_neighbors=uses_neighbors and bool(row["video"]))
-    return Sample(image, labels, split, row["video"], row["name"], extra, flow)
+    video = " ".join(normalize("NFC", row["video"]).split())  # Invisible differences would divide a video.
+    return Sample(image, labels, split, video, row["name"], extra, flow)
 
 
 def _check_flow(samples: Mapping[int, Sample]) -> None:

@@ -75,13 +75,13 @@ def assert_equal(dataset, other):
 
 def test_pairs_splits_and_videos_are_believed():
     save_images("train/a1", "train/a2", "b")
-    rows = "test,,train/a1.png,m/b.png", "Valid,v,train/a2.png,m/train/a1.png", ",v,b.png,"
+    rows = "test,,train/a1.png,m/b.png", "Valid,v\u00a01,train/a2.png,m/train/a1.png", ",v 1,b.png,"
     dataset = open_table("split,video,image,ground_truth", *rows)
     assert [(dataset[idx].name, dataset[idx].annotations[0].min()) for idx in (0, 1)] == [
         ("a1", 2),
         ("a2", 0),
     ]
-    assert (find_splits(dataset), [each.video for each in dataset.samples]) == (["test", "val"], ["", "v"])
+    assert (find_splits(dataset), [each.video for each in dataset.samples]) == (["test", "val"], ["", "v 1"])
 
 
 @pytest.mark.parametrize(
