@@ -44,7 +44,7 @@ ORIENTATION_TAG = 274
 
 
 class Georeference(NamedTuple):
-    """Place of an image on the ground.
+    """The coordinates of an image on the ground.
 
     The corner of pixels at column x and row y lies at (a * x + b * y + c, d * x + e * y + f), where
     `transform` is (a, b, c, d, e, f), as in rasterio.
@@ -70,19 +70,19 @@ class Georeference(NamedTuple):
         return corners @ matrix[:, :2].T + matrix[:, 2]
 
 
-PIXELS = Georeference()  # of images without a place: x to the right, y down
+PIXELS = Georeference()  # of images without a georeference: x to the right, y down
 IN_QGIS = Georeference(None, (1.0, 0.0, 0.0, 0.0, -1.0, 0.0))  # which shows them at y from 0 to -height
 
 
 def is_geotiff(path: Path) -> bool:
-    """Return True if an image has a place on the ground, and rasterio is there to read it."""
+    """Return True if an image has a georeference, and rasterio is there to read it."""
     return read_georeference(path).has_place
 
 
 def read_by_gdal(
     path: Path, bands: Bands | None, tags: "TiffTags", *, whole: bool, window: Region | None = None
 ) -> StoredImage | None:
-    """Read a TIFF file as `lib.files.tiff.read` does; None without a place, nodata or a mask, or rasterio."""
+    """Read a TIFF file with a georeference, nodata or a mask; None for others, and without rasterio."""
     if find_spec("rasterio") is None:
         if any(tag in tags for tag in GEO_TAGS):
             text = "%s has a georeference, which is ignored in all such files; to use it: %s"
@@ -122,7 +122,7 @@ def read_converted(path: Path, bands: Bands | None, window: Region) -> StoredIma
 
 
 def read_georeference(path: Path) -> Georeference:
-    """Read where an image lies; `PIXELS` if it has no place that GDAL can read, and without rasterio."""
+    """Read where an image lies; `PIXELS` if it has no readable georeference, and without rasterio."""
     if find_spec("rasterio") is None:
         return PIXELS
     try:

@@ -137,7 +137,7 @@ def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
     """Turn what a `file` holds for an image, (H, W, ...), with that, if EXIF turns it and they lie across.
 
     Phones write depth and masks so beside an upright photo. Half turns show in no size; they are
-    logged, once. Raises `InputError` if both files have a place on the ground, and these differ.
+    logged, once. Raises `InputError` if both files have a georeference, and these differ.
     """
     check_same_place(image, file)
     (height, width), orientation = read_header(image) if image.is_file() else ((1, 1), None)

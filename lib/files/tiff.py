@@ -46,11 +46,11 @@ _MAX_EXAMINED_PIXELS = 2**24  # A larger file is not decoded to find out what it
 def read(
     path: Path, bands: Bands | None = None, *, whole: bool = False, window: Region | None = None
 ) -> StoredImage:
-    """Read grey or colours of a TIFF file, or all of its bands if `whole`; upright, unless it has a place.
+    """Read the gray values or colors of a TIFF file, or all of its bands if `whole`.
 
-    Pages of one size count as bands, such as the channels of a microscope. GDAL reads files with a place,
-    nodata or a mask, and Pillow those that it turns into colours, such as palettes. If the file
-    `has_windows`, `window` selects rows and columns.
+    The orientation tag is applied, unless the file is georeferenced. Pages of one size count as bands, such
+    as the channels of a microscope. GDAL reads files with a georeference, nodata or a mask, and Pillow those
+    that it turns into colors, such as palettes. If the file `has_windows`, `window` selects rows and columns.
     """
     with TiffFile(path) as tiff:
         page, series = tiff.pages.first, tiff.series[0]

@@ -19,7 +19,7 @@ from lib.files.ground_truth.meaning import Label, Labelled
 from lib.files.pairing.first_frames import claim_first_frames
 from lib.files.pairing.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD
 from lib.files.pairing.mask_folders import find_other_videos
-from lib.files.pairing.places import NUMBER, Claim, ask_to_choose, folder_of, without_shared_start
+from lib.files.pairing.places import NUMBER, CandidateFile, ask_to_choose, folder_of, without_shared_start
 from lib.files.pairing.rule import Match, Rule, log_pairs, pair_files
 from lib.files.pairing.sequences import list_other_images
 from lib.files.pairing.shifts import describe_shift, describe_two_readings
@@ -34,7 +34,11 @@ Pairs = Mapping[Path, Match]  # the files of each image
 
 
 def assign_truth(
-    images: Collection[Path], claims: Sequence[Claim], *, are_frames: bool, parameter: str = LABEL_PLACES
+    images: Collection[Path],
+    claims: Sequence[CandidateFile],
+    *,
+    are_frames: bool,
+    parameter: str = LABEL_PLACES,
 ) -> Labelled:
     """Return the ground truth of each image that has some. Labels of several sources are combined."""
     claims = claim_first_frames(images, claims) if are_frames else claims
@@ -49,13 +53,15 @@ def assign_truth(
     return found
 
 
-def assign_keyframes(frames: Collection[Path], claims: Sequence[Claim], *, keeps_listed: bool) -> Labelled:
+def assign_keyframes(
+    frames: Collection[Path], claims: Sequence[CandidateFile], *, keeps_listed: bool
+) -> Labelled:
     """Return the annotations of the frames of one video. For `keeps_listed`, see `find_other_videos`."""
     claims = claim_first_frames(frames, claims)
     known = [*frames, *_list_others(frames, claims)]
     sources = defaultdict(list)  # They do not compete, except for single files in one folder.
     for claim in claims:
-        sources[dirname(claim.place) if Path(claim.place) == claim.file else claim.place].append(claim)
+        sources[dirname(claim.source) if Path(claim.source) == claim.file else claim.source].append(claim)
     pairs: dict[Path, Match] = {}
     for source in sources.values():
         for frame, match in pair_files(known, source, is_one_video=True).items():
@@ -80,7 +86,7 @@ def assign_keyframes(frames: Collection[Path], claims: Sequence[Claim], *, keeps
 
 
 def assign_constraints(
-    images: Collection[Path], claims: Sequence[Claim], *, are_frames: bool, parameter: str
+    images: Collection[Path], claims: Sequence[CandidateFile], *, are_frames: bool, parameter: str
 ) -> Labelled:
     """Return the mask constraints of each image. The frames of a video may also get them by position."""
     claims = claim_first_frames(images, claims) if are_frames else claims
@@ -102,7 +108,7 @@ def assign_constraints(
     return report(images, pairs, choose_format(pairs, is_truth=False), parameter)
 
 
-def has_content(claim: Claim) -> bool:
+def has_content(claim: CandidateFile) -> bool:
     """Return False for an image that an annotation file lists without any shape."""
     return not isinstance(claim.content, DrawnImage) or bool(claim.content.shapes)
 
@@ -114,7 +120,7 @@ def choose_format(pairs: Pairs, *, is_truth: bool) -> dict[Path, Match]:
         priorities = {claim: _format_priority(claim.content, image, is_truth=is_truth) for claim in claims}
         best = min(priorities.values())
         kept = [claim for claim in claims if priorities[claim] == best]
-        kept.sort(key=lambda claim: (claim.place, len(claim.content.file.stem), claim.content.file))
+        kept.sort(key=lambda claim: (claim.source, len(claim.content.file.stem), claim.content.file))
         chosen[image] = Match(kept, rule)
     return chosen
 
@@ -127,7 +133,7 @@ def report(images: Collection[Path], pairs: Pairs, chosen: Pairs, parameter: str
     if not chosen:
         return {}
     parent = os.path.commonpath([folder_of(image) for image in images])
-    image_of: dict[Claim, Path] = {}
+    image_of: dict[CandidateFile, Path] = {}
     described: dict[Path, tuple[str, str]] = {}  # the format and the location of each file
     for idx, (image, match) in enumerate(chosen.items()):
         for claim in match.claims:
@@ -151,7 +157,7 @@ def report(images: Collection[Path], pairs: Pairs, chosen: Pairs, parameter: str
     return {image: [claim.content for claim in match.claims] for image, match in chosen.items()}
 
 
-def _list_others(images: Collection[Path], claims: Sequence[Claim]) -> list[Path]:
+def _list_others(images: Collection[Path], claims: Sequence[CandidateFile]) -> list[Path]:
     """List the other images in the same folders, which keep their own files."""
     return list_other_images(images, {claim.file for claim in claims})
 
@@ -161,7 +167,9 @@ def _reject_two_readings(images: Sequence[Path], pairs: Pairs, parameter: str) -
         raise InputError(doubt)
 
 
-def _reject_shift(images: Sequence[Path], claims: Sequence[Claim], pairs: Pairs, *, are_frames: bool) -> None:
+def _reject_shift(
+    images: Sequence[Path], claims: Sequence[CandidateFile], pairs: Pairs, *, are_frames: bool
+) -> None:
     if shift := describe_shift(images, claims, pairs):
         advice = "renumber them; if equal numbers belong together, remove the annotations without an image"
         hint = "; extract_frames.py numbers frames from 0, as CVAT and SAM 2 do" if are_frames else ""
@@ -179,7 +187,9 @@ def _without_channels(pairs: Pairs) -> dict[Path, Match]:
     }
 
 
-def _keep_pairs(pairs: Pairs, images: Collection[Path], skipped: Collection[Claim] = ()) -> dict[Path, Match]:
+def _keep_pairs(
+    pairs: Pairs, images: Collection[Path], skipped: Collection[CandidateFile] = ()
+) -> dict[Path, Match]:
     """Return the pairs of some images in their order, without the claims that are empty or `skipped`."""
     kept = {}
     for image in filter(pairs.__contains__, images):
@@ -196,7 +206,7 @@ def _find_choices(
     has_several_formats = len({claim.path for claim in match.claims}) < len(set(files))
     sources = defaultdict(list)  # Files of the same format and folder are parts of one annotation.
     for claim, file in zip(match.claims, files, strict=True):
-        sources[claim.place, described[file], file.suffix * has_several_formats].append(file)
+        sources[claim.source, described[file], file.suffix * has_several_formats].append(file)
     if len({place for place, *_ in sources}) < len(sources):
         return list(sources.values())
     # By number, the masks of several objects must share their folder or their name.
@@ -207,12 +217,12 @@ def _find_choices(
     return []
 
 
-def _find_unmatched(claims: Sequence[Claim], pairs: Pairs) -> list[Claim]:
+def _find_unmatched(claims: Sequence[CandidateFile], pairs: Pairs) -> list[CandidateFile]:
     matched = {claim for match in pairs.values() for claim in match.claims}
     return [claim for claim in claims if claim not in matched and has_content(claim)]
 
 
-def _warn_of_unmatched(claims: Sequence[Claim], remedy: str) -> None:
+def _warn_of_unmatched(claims: Sequence[CandidateFile], remedy: str) -> None:
     first, count = claims[0], count_text(len(claims), "annotation")
     entry = f"{basename(first.image_paths[0])} in " if first.image_paths else ""
     text = "skipped %s without a matching image, such as %s%s; %s"

@@ -54,7 +54,7 @@ def _find_video_names(image_like: Collection[Path], annotation_files: Collection
     annotated = {(path.parent.name, path.stem) for path in listed}
     frames = [*filter(None, find_label_maps(doubtful).values())]
     frames += [file for file in doubtful if (file.parent.name, file.stem) in annotated]
-    # A folder such as binary_masks, or one next to `frames`, holds labels in any format and at any place.
+    # A folder such as binary_masks, or one next to `frames`, holds labels in any format and under any path.
     with_frames = {file.parent.parent for file in image_like if FRAME_WORD.fullmatch(file.parent.name)}
     for file in doubtful:
         holds_labels = (

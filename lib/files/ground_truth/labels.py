@@ -47,7 +47,7 @@ from lib.files.pairing.listing import NAME, list_below
 from lib.files.pairing.places import (
     NUMBER,
     UNPACKED,
-    Claim,
+    CandidateFile,
     claim_files,
     folder_of,
     is_pattern,
@@ -109,7 +109,7 @@ def find_keyframe_labels(
     for claim in _list_claims(frames, places, is_truth=True, parameter=LABEL_PLACES):
         if claim.file.resolve() in skipped:
             continue
-        if re.sub(r"\d+", "0", claim.file.name) in forms and Path(claim.place) in (
+        if re.sub(r"\d+", "0", claim.file.name) in forms and Path(claim.source) in (
             claim.file,
             claim.file.parent,
         ):
@@ -141,8 +141,8 @@ def _is_preview(file: Path) -> bool:
 
 def _list_claims(
     images: Collection[Path], places: Iterable[str], *, is_truth: bool, parameter: str
-) -> list[Claim]:
-    claims: list[Claim] = []
+) -> list[CandidateFile]:
+    claims: list[CandidateFile] = []
     for place in places:
         path = Path(place.removesuffix(f"/{NAME}"))
         if is_pattern(str(path)):
@@ -182,7 +182,7 @@ def find_labels_near(images: Collection[Path], files: Iterable[Path], *, are_fra
             polygons.append(file)
         elif file not in known:
             parts[2 if file.suffix.lower() == ".zip" else dirname(file) not in folders].append(file)
-    claims: list[Claim] = []
+    claims: list[CandidateFile] = []
     for part, n_enough in zip(parts, (len(images), 1, 1), strict=True):
         claims += _make_claims(read_files(part, is_truth=True), images)
         paired = pair_files(images, list(filter(has_content, claims)))
@@ -235,8 +235,8 @@ def find_label_maps(
 
 def _make_claims(
     labels: Collection[Label], images: Collection[Path], *, place: str = "", is_file: bool = False
-) -> list[Claim]:
-    """Return a `Claim` for each label, with the paths from which `pair_files` finds its image.
+) -> list[CandidateFile]:
+    """Return a `CandidateFile` for each label, with the paths from which `pair_files` finds its image.
 
     The images themselves are never labels. If the source `is_file` and holds a single label, that label
     belongs to the only image, whatever its name. A single vector file belongs to all GeoTIFF images.
@@ -254,9 +254,11 @@ def _make_claims(
             is_vector = isinstance(label, VectorFile)
             owners = [image for image in images if len(images) == 1 or (is_vector and is_geotiff(image))]
             if owners:
-                return [Claim(label.file, place, [_path_without_suffix(image)], label) for image in owners]
+                return [
+                    CandidateFile(label.file, place, [_path_without_suffix(image)], label) for image in owners
+                ]
         if abspath(label.file) not in known:
-            claims.append(Claim(label.file, place, [*map(_path_without_suffix, named_images)], label))
+            claims.append(CandidateFile(label.file, place, [*map(_path_without_suffix, named_images)], label))
     return claims
 
 

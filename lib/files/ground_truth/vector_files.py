@@ -85,7 +85,7 @@ def reject_misplaced(labels: Mapping[Path, Sequence[Any]]) -> None:
     users = defaultdict(list)
     for image, own in labels.items():
         for label in own:
-            if isinstance(label, VectorFile) and image.is_file():  # A frame of a video file has no place.
+            if isinstance(label, VectorFile) and image.is_file():  # Video files have no georeference.
                 users[label].append(image)
     for label, images in users.items():
         if all(map(label.misses, images)):

@@ -12,12 +12,12 @@ from pathlib import Path
 from lib.files.pairing.kinds import FRAME_WORD, Words, spell, words_of
 from lib.files.pairing.listing import NAME, list_visible
 from lib.files.pairing.numbering import in_order
-from lib.files.pairing.places import Claim, folder_of
+from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.sequences import is_in_video_file, name_video
 from lib.runtime.errors import InputError
 
 
-def claim_first_frames(frames: Collection[Path], claims: Sequence[Claim]) -> list[Claim]:
+def claim_first_frames(frames: Collection[Path], claims: Sequence[CandidateFile]) -> list[CandidateFile]:
     """Return the claims, of which those that are named like a video now name its first frame.
 
     If sample7.png is such a file, sample8.png next to it belongs to another video, and is skipped. Raises
@@ -28,7 +28,7 @@ def claim_first_frames(frames: Collection[Path], claims: Sequence[Claim]) -> lis
         by_folder[folder_of(frame)].append(frame)
     for folder, own in by_folder.items():
         videos[spell(name_video(Path(folder)))].append(own)
-    first_frames: dict[Claim, Path] = {}
+    first_frames: dict[CandidateFile, Path] = {}
     for claim in claims:
         words = spell(basename(claim.name))
         starts = (words[:length] for length in range(len(words), 0, -1))
@@ -51,7 +51,7 @@ def claim_first_frames(frames: Collection[Path], claims: Sequence[Claim]) -> lis
     return renamed
 
 
-def _has_no_frame_number(claim: Claim, title: Words, frames: Sequence[Path]) -> bool:
+def _has_no_frame_number(claim: CandidateFile, title: Words, frames: Sequence[Path]) -> bool:
     """Return True if a name that starts with the `title` of a video names none of its frames."""
     words = spell(basename(claim.name))
     if "".join(title).isdecimal() or spell(frames[0].stem)[:-1] == title[:-1] != ():
@@ -62,7 +62,7 @@ def _has_no_frame_number(claim: Claim, title: Words, frames: Sequence[Path]) -> 
     return not any(words[: len(name)] == name for name in names)
 
 
-def _numbers_a_video(claim: Claim, frames: Sequence[Path]) -> bool:
+def _numbers_a_video(claim: CandidateFile, frames: Sequence[Path]) -> bool:
     """Return True if 7.png names the video 7, and not its frame 7, because all files like it name videos."""
     name, video = basename(claim.name), Path(folder_of(frames[0]))
     if not name.startswith(video.name) or video.name in claim.file.parent.parts[-2:]:

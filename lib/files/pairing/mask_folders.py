@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lib.files.pairing.kinds import VIDEO_SUFFIXES, VIDEO_WORD, spell, without_kinds, words_of
 from lib.files.pairing.listing import list_visible
-from lib.files.pairing.places import Claim, folder_of
+from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.rule import Match
 from lib.files.pairing.scenes import count_shared, diverging_folders, keep_best
 from lib.runtime.errors import InputError
@@ -19,26 +19,26 @@ CORRECTION_WORD = re.compile(r"(?i)(?<![a-z])(correct|edit|fix|refine|trim)")
 _OBJECT_FOLDER = re.compile(r"(?i)\d{3}|(obj|object|instance|cell)[ _-]?\d+")  # SAM 2 writes 001/ and 002/.
 
 
-def find_other_videos(pairs: Mapping[Path, Match], advice: str, *, keeps_listed: bool) -> set[Claim]:
+def find_other_videos(pairs: Mapping[Path, Match], advice: str, *, keeps_listed: bool) -> set[CandidateFile]:
     """Return the files that were paired with the frames of a video, but whose folders name other videos.
 
     Raises `InputError` if the folders may hold either videos or objects, as task_1 and task_2 do. The
     `advice` says how to use them as objects. With `keeps_listed`, separately listed folders are all used.
     """
     frame_of = {claim: frame for frame, match in pairs.items() for claim in match.claims}
-    by_parent: dict[Path, dict[Path, list[Claim]]] = defaultdict(lambda: defaultdict(list))
+    by_parent: dict[Path, dict[Path, list[CandidateFile]]] = defaultdict(lambda: defaultdict(list))
     for claim in frame_of:
         for folder in Path(claim.name).parents[:-1]:
             if not CORRECTION_WORD.search(folder.name):
                 by_parent[folder.parent][folder].append(claim)
-    video, skipped = Path(folder_of(min(pairs))), set[Claim]()
+    video, skipped = Path(folder_of(min(pairs))), set[CandidateFile]()
     for _, folders in sorted(by_parent.items()):
         own = _find_closest(video, folders)
         ours = {claim for folder in own for claim in folders[folder]} - skipped
         theirs = {claim for folder in folders.keys() - own for claim in folders[folder]}
         if not ours:
             continue
-        is_stated = keeps_listed and {each.place for each in ours}.isdisjoint(each.place for each in theirs)
+        is_stated = keeps_listed and {each.source for each in ours}.isdisjoint(each.source for each in theirs)
         are_rivals = not is_stated and {*map(frame_of.get, ours)} & {*map(frame_of.get, theirs)}
         are_videos, names = _are_videos(video, own, folders), (min(own).name, min(folders.keys() - own).name)
         if are_videos and not is_stated:
@@ -53,7 +53,7 @@ def find_other_videos(pairs: Mapping[Path, Match], advice: str, *, keeps_listed:
     return skipped
 
 
-def _are_videos(video: Path, own: set[Path], folders: Mapping[Path, list[Claim]]) -> bool:
+def _are_videos(video: Path, own: set[Path], folders: Mapping[Path, list[CandidateFile]]) -> bool:
     """Return True if some folders seem to be videos, of which `own` are the closest to the given one."""
     folder = min(own)
     if video.is_relative_to(folder):  # Each video may have its own folders, as in bear/images and bear/masks.
@@ -62,7 +62,7 @@ def _are_videos(video: Path, own: set[Path], folders: Mapping[Path, list[Claim]]
     if _OBJECT_FOLDER.fullmatch(folder.name) and not set(spell(folder.name)) <= set(spell(str(video))):
         return False
     is_named = words_of(folder.name) == words_of(video.name) or VIDEO_WORD.match(without_kinds(folder.name))
-    is_expanded = all(Path(claim.place) == claim.file for claim in folders[folder])
+    is_expanded = all(Path(claim.source) == claim.file for claim in folders[folder])
     if is_named and is_expanded and not video.is_relative_to(folder.parent):
         return True  # The shell has expanded a pattern such as masks/*/00000.png.
     return any(_find_closest(other, folders) - own for other in _list_similar_videos(video, folders))

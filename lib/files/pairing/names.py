@@ -18,7 +18,7 @@ from lib.files.pairing.kinds import (
     words_of,
 )
 from lib.files.pairing.numbering import ADDED_BY_TOOLS, is_padded_more
-from lib.files.pairing.places import NUMBER, OME, Claim, folder_of
+from lib.files.pairing.places import NUMBER, OME, CandidateFile, folder_of
 from lib.files.pairing.scenes import SceneIndex, subject_of, subjects_in
 
 _DRIVE_SPLIT = re.compile(r"(?<=^\d\d)_(training|test)$")  # The labels of DRIVE omit it.
@@ -33,8 +33,8 @@ class _Reading(NamedTuple):
 
 
 def match_names(
-    images: Collection[Path], claims: Sequence[Claim], *, are_labels: bool
-) -> dict[Claim, list[Path]]:
+    images: Collection[Path], claims: Sequence[CandidateFile], *, are_labels: bool
+) -> dict[CandidateFile, list[Path]]:
     """Return the images whose name starts the name of each file, or is the name of its folder."""
     kinds = FRAME_OR_LABEL_WORD if are_labels else FRAME_OR_EXTRA_WORD
     keys = {
@@ -56,7 +56,7 @@ def match_names(
         if reading := next((each for each in known if not _is_title(claim, each, titles, index)), None):
             readings[claim] = reading
     readings |= _read_folders(claims, readings, index, images, titles)
-    found: dict[Claim, list[Path]] = {}
+    found: dict[CandidateFile, list[Path]] = {}
     for claim, (key, scene, _) in _drop_other_endings(readings, are_labels=are_labels).items():
         name = basename(claim.name)
         is_number = all(word[0].isdecimal() for word in words_of(name, kinds))
@@ -71,7 +71,7 @@ def match_names(
     return found
 
 
-def _is_title(claim: Claim, reading: _Reading, titles: Collection[Words], index: SceneIndex) -> bool:
+def _is_title(claim: CandidateFile, reading: _Reading, titles: Collection[Words], index: SceneIndex) -> bool:
     """Return True if a name such as hall_2_0007 starts with a video hall_2, and not with frame 2 of hall."""
     if not re.search(r"\d", reading.ending):
         return False
@@ -88,7 +88,7 @@ def _keys_of(name: str, kinds: re.Pattern[str]) -> list[Hashable]:
     return keys
 
 
-def _read_name(claim: Claim, kinds: re.Pattern[str]) -> Iterator[_Reading]:
+def _read_name(claim: CandidateFile, kinds: re.Pattern[str]) -> Iterator[_Reading]:
     """Yield the names that the image of a file may have, starting with the most likely one."""
     for folder, stem in map(split, claim.image_paths or [claim.path]):
         for name in (stem, NUMBER.sub("", stem), ADDED_BY_TOOLS.sub("", stem)):
@@ -110,12 +110,12 @@ def _read_name(claim: Claim, kinds: re.Pattern[str]) -> Iterator[_Reading]:
 
 
 def _read_folders(
-    claims: Sequence[Claim],
-    by_name: Mapping[Claim, _Reading],
+    claims: Sequence[CandidateFile],
+    by_name: Mapping[CandidateFile, _Reading],
     index: SceneIndex,
     images: Collection[Path],
     titles: set[Words],
-) -> dict[Claim, _Reading]:
+) -> dict[CandidateFile, _Reading]:
     """Return the files whose image is named by their folder, such as masks/cat/0.png."""
     formats = {_format_of(image.stem) for image in images}
     scenes = index.subjects | titles | {(), *subjects_in(index.root)[-1:]}
@@ -146,7 +146,9 @@ def _read_folders(
     return found
 
 
-def _drop_other_endings(readings: Mapping[Claim, _Reading], *, are_labels: bool) -> dict[Claim, _Reading]:
+def _drop_other_endings(
+    readings: Mapping[CandidateFile, _Reading], *, are_labels: bool
+) -> dict[CandidateFile, _Reading]:
     """Drop the files that add more to the name of an image than other files in their folder do.
 
     Next to a_mask.png, the file a_1_mask.png belongs to an image a_1, which may be missing. The files

@@ -1,6 +1,6 @@
-"""List the files in the places that the user names, for `lib.files.pairing.rule`, and suggest such places.
+"""List the files in the sources that the user names, for `lib.files.pairing.rule`, and suggest sources.
 
-A place is a folder or zip file that holds the files, or one file, or a path in which `{name}` stands for the
+A source is a folder or zip file that holds the files, or one file, or a path in which `{name}` stands for the
 name of the photo: `masks/{name}_mask.png`. Without a folder, `{name}_mask.png` is beside the photos. For
 datasets with one folder per scene, `*` in a path matches any name, and `**` any folders: `scenes/**/depth`.
 """
@@ -31,11 +31,11 @@ NUMBER = re.compile(r"\.\d+\Z")  # of one of several annotations, at the end of 
 
 
 @dataclass(frozen=True, eq=False)
-class Claim:
+class CandidateFile:
     """A file that may belong to an image, or an entry of an annotation file."""
 
     file: Path
-    place: str = ""  # in which it was found, if the user has named that
+    source: str = ""  # the file, folder or pattern in which it was found, if the user has named that
     # The paths that the entry or a pattern gives for the image, without suffix, starting with the likeliest.
     image_paths: Sequence[str] = ()
     content: Any = None
@@ -52,8 +52,8 @@ class Claim:
 
     def is_stated(self, folder: str) -> bool:
         """Return True if the user has named a folder in the path of the file."""
-        names = abspath(self.place).split(os.sep)
-        return bool(self.place) and basename(folder) in (*names, splitext(names[-1])[0])
+        names = abspath(self.source).split(os.sep)
+        return bool(self.source) and basename(folder) in (*names, splitext(names[-1])[0])
 
 
 def is_pattern(place: str) -> bool:
@@ -206,10 +206,10 @@ def list_files(photos: Collection[Path], place: str) -> list[Path]:
     return [file for file in files if abspath(file) not in known and pattern.fullmatch(abspath(file))]
 
 
-def claim_files(images: Collection[Path], place: str, files: Collection[Path]) -> list[Claim]:
+def claim_files(images: Collection[Path], place: str, files: Collection[Path]) -> list[CandidateFile]:
     """Return a claim for each of the files of `list_files` that may belong to an image."""
     if not is_pattern(place):
-        return [Claim(file, place) for file in files]
+        return [CandidateFile(file, place) for file in files]
     if NAME not in place:
         return list(_claim_in_scenes(files, images, place))
     pattern, names = _pattern_of(place), _short_names([*images, *list_other_images(images, files)])
@@ -219,15 +219,17 @@ def claim_files(images: Collection[Path], place: str, files: Collection[Path]) -
             above, short = split(match["folder"] + match["name"])
             short = normalize("NFC", short)
             if name := names.get(short) or names.get(NUMBER.sub("", short)):
-                named.append(Claim(file, place, [join(above, name)]))
+                named.append(CandidateFile(file, place, [join(above, name)]))
             elif re.search(r"\d", short):
-                numbered.append(Claim(file, place, [join(above, short)]))
+                numbered.append(CandidateFile(file, place, [join(above, short)]))
     # If {name}.png finds 1.png, it is meant to exclude 2_mask.png.
     forms = {re.sub(r"\d", "", claim.file.stem) for claim in named}
     return named + [claim for claim in numbered if not named or re.sub(r"\d", "", claim.file.stem) in forms]
 
 
-def _claim_in_scenes(files: Collection[Path], photos: Collection[Path], place: str) -> Iterator[Claim]:
+def _claim_in_scenes(
+    files: Collection[Path], photos: Collection[Path], place: str
+) -> Iterator[CandidateFile]:
     """Yield a claim for each file. The only file of a scene belongs to its only image, whatever its name."""
     photos_below = defaultdict(list)
     for photo in photos:
@@ -238,7 +240,7 @@ def _claim_in_scenes(files: Collection[Path], photos: Collection[Path], place: s
     for file, path in paths.items():
         scene = next((folder for folder in path.parents if folder in photos_below), path)
         is_pair = len(photos_below.get(scene, ())) == n_files_below[scene] == 1
-        yield Claim(file, place, photos_below[scene] if is_pair else ())
+        yield CandidateFile(file, place, photos_below[scene] if is_pair else ())
 
 
 def _pattern_of(place: str) -> re.Pattern[str]:

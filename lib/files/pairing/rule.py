@@ -35,7 +35,7 @@ from lib.files.pairing.numbering import (
     read_numbers,
     read_timestamps,
 )
-from lib.files.pairing.places import Claim, folder_of
+from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.scenes import are_other_splits, count_shared, diverging_folders, keep_best, subject_of
 from lib.files.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
 from lib.files.pairing.titles import (
@@ -73,7 +73,7 @@ class Rule(Enum):
 class Match(NamedTuple):
     """The files of an image, and the rule that found them."""
 
-    claims: list[Claim]
+    claims: list[CandidateFile]
     rule: Rule
 
 
@@ -84,13 +84,13 @@ class _Alignment(NamedTuple):
     rule: Rule
 
 
-_Links = dict[Claim, tuple[list[Path], Rule]]  # the images of each file
-_Groups = Mapping[Path, Sequence[Claim]]  # see `group_claims`
+_Links = dict[CandidateFile, tuple[list[Path], Rule]]  # the images of each file
+_Groups = Mapping[Path, Sequence[CandidateFile]]  # see `group_claims`
 
 
 def pair_files(
     images: Collection[Path],
-    claims: Sequence[Claim],
+    claims: Sequence[CandidateFile],
     *,
     others: Collection[Path] = (),
     are_labels: bool = True,
@@ -103,7 +103,7 @@ def pair_files(
     ----------
     images : collection of Path
         Images in any number of folders, or the result of `name_frames` for a video file.
-    claims : sequence of Claim
+    claims : sequence of CandidateFile
         The files to choose from. None of them is opened.
     others : collection of Path
         The other images in the same folders. They keep their own files, so that an image gets the same files
@@ -142,7 +142,7 @@ def pair_files(
             links |= _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
     if by_order and are_labels:
         _link_complete_folder(links, list(images), claims)
-    found: dict[Path, list[Claim]] = defaultdict(list)
+    found: dict[Path, list[CandidateFile]] = defaultdict(list)
     may_cross_splits = by_order or not are_labels  # Ground truth of another split would spoil the scores.
     for claim in filter(links.__contains__, claims):
         for image in links[claim][0]:
@@ -175,7 +175,7 @@ def log_pairs(pairs: Mapping[Path, Match]) -> None:
         logger.info("%s", text)
 
 
-def group_claims(claims: Iterable[Claim], ending: str) -> _Groups:
+def group_claims(claims: Iterable[CandidateFile], ending: str) -> _Groups:
     """Group claims by their names without the regular expression `ending`, as paths for `find_videos`."""
     groups = defaultdict(list)
     for claim in claims:
@@ -188,7 +188,7 @@ def group_claims(claims: Iterable[Claim], ending: str) -> _Groups:
 def match_sequences(
     videos: Sequence[FrameSequence],
     groups: _Groups,
-    images_of: Mapping[Claim, Sequence[Path]],
+    images_of: Mapping[CandidateFile, Sequence[Path]],
     *,
     is_strict: bool,
     ignored: Collection[Path] = (),
@@ -210,7 +210,7 @@ def match_sequences(
             yield sequence, video
 
 
-def _have_disjoint_numbers(images: Sequence[Path], claims: Sequence[Claim]) -> bool:
+def _have_disjoint_numbers(images: Sequence[Path], claims: Sequence[CandidateFile]) -> bool:
     """Return True if all images are numbered, and no file has one of their numbers, as with timestamps."""
     own = [{*map(float, _NUMBER.findall(_WHOLE_SECONDS.sub("", image.stem)))} for image in images]
     constant = set.intersection(*own)  # The number of a camera identifies no frame.
@@ -219,7 +219,7 @@ def _have_disjoint_numbers(images: Sequence[Path], claims: Sequence[Claim]) -> b
     return all(own) and numbers.union(map(int, numbers)).isdisjoint(set().union(*own))
 
 
-def _without_other_versions(images: Sequence[Path], claims: Sequence[Claim]) -> list[Path]:
+def _without_other_versions(images: Sequence[Path], claims: Sequence[CandidateFile]) -> list[Path]:
     """Skip depth/a.png if there is an images/a.png, unless its folder is a scene that has files."""
     if len({*map(dirname, images)}) == 1:
         return list(images)
@@ -235,7 +235,7 @@ def _without_other_versions(images: Sequence[Path], claims: Sequence[Claim]) -> 
     return [image for image in images if folders[image] in preferred or words_of(image.stem) not in names]
 
 
-def _prefer(images: list[Path], claim: Claim) -> list[Path]:
+def _prefer(images: list[Path], claim: CandidateFile) -> list[Path]:
     """Return the likeliest of the images that fit a file equally, such as left/1.png and depth/1.png."""
     if len(images) <= 1:
         return images
@@ -253,7 +253,7 @@ def _prefer(images: list[Path], claim: Claim) -> list[Path]:
 
 
 def _choose_files(
-    image: Path, claims: list[Claim], links: _Links, are_labels: bool, is_one_video: bool
+    image: Path, claims: list[CandidateFile], links: _Links, are_labels: bool, is_one_video: bool
 ) -> Match:
     """Keep the files with the most reliable rule and the closest folder, and among them the equal names."""
     if len(claims) == 1:
@@ -266,7 +266,7 @@ def _choose_files(
     closeness = {claim: count_shared(words, words_of(folder)) for claim, folder in folders.items()}
     rivals = defaultdict(list)  # Labels in another folder or format may be other objects, or alternatives.
     for claim in keep_best(closeness):
-        rivals[(claim.place, claim.file.parent, claim.file.suffix) if are_labels else ()].append(claim)
+        rivals[(claim.source, claim.file.parent, claim.file.suffix) if are_labels else ()].append(claim)
     kept = []
     for group in rivals.values():
         names = {claim: (*Path(claim.name).parts[-2:], Path(claim.name).stem) for claim in group}
@@ -371,7 +371,7 @@ def _match_image_files(files: FrameSequence, video: FrameSequence, n_paired: int
     return _Alignment(indices, rule) if len(indices) - indices.count(None) >= n_needed else None
 
 
-def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequence[Claim]) -> None:
+def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequence[CandidateFile]) -> None:
     """Link by position if a named folder has the masks of as many frames as are read, with other numbers.
 
     Masks with equal numbers are the objects of one frame. Names that match are a coincidence only if the
@@ -379,7 +379,7 @@ def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequenc
     """
     groups = defaultdict(list)
     for claim in claims:
-        if claim.file.parent == Path(claim.place) and not claim.image_paths:
+        if claim.file.parent == Path(claim.source) and not claim.image_paths:
             name = re.sub(f"{ANNOTATION_NUMBER}$", "", claim.file.stem)
             groups[Path("_".join(_NUMBER.findall(name) or [name]) + ".png")].append(claim)
     if len(groups) != len(frames):

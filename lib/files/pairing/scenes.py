@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from lib.files.pairing.kinds import DEPTH_WORD, KIND_WORD, PARTS, VIDEO_SUFFIXES, Words, spell, words_of
 from lib.files.pairing.listing import is_hidden
-from lib.files.pairing.places import Claim, without_shared_start
+from lib.files.pairing.places import CandidateFile, without_shared_start
 
 T = TypeVar("T")
 
@@ -49,7 +49,7 @@ class SceneIndex:
         self._children, self._are_mirrored = cache(self._list_children), cache(self._share_a_child)
         self._most_similar, self._has_word = cache(self._rank_by_words), cache(self._is_in_all_children)
 
-    def find(self, key: Hashable, claim: Claim, scene: str, *, is_number: bool) -> list[Path]:
+    def find(self, key: Hashable, claim: CandidateFile, scene: str, *, is_number: bool) -> list[Path]:
         """Return the images of a key in the scenes closest to that of a file, unless these contradict it."""
         found = []
         for closest in self._find_closest(key, scene):
@@ -84,7 +84,7 @@ class SceneIndex:
         return equal or self._most_similar(key, subjects, words)
 
     def _contradicts(
-        self, image: Path, image_scene: str, claim: Claim, scene: str, *, is_number: bool
+        self, image: Path, image_scene: str, claim: CandidateFile, scene: str, *, is_number: bool
     ) -> bool:
         """Return True if the `scene` of a file is not that of an image.
 

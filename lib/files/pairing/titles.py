@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from lib.files.pairing.kinds import KIND_WORD, PARTS, Words, spell, without_kinds, words_of
 from lib.files.pairing.numbering import is_padded_more, original_names
-from lib.files.pairing.places import Claim, folder_of
+from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.scenes import SceneIndex, are_other_splits, diverging_folders, subject_of
 from lib.files.pairing.sequences import FrameSequence
 
@@ -93,13 +93,13 @@ def read_titles(sequences: Iterable[FrameSequence]) -> dict[Path, Numbered]:
 
 
 def match_numbers(
-    images: Mapping[Path, Numbered], files: Mapping[Claim, Numbered], *, is_strict: bool
-) -> dict[Claim, list[Path]]:
+    images: Mapping[Path, Numbered], files: Mapping[CandidateFile, Numbered], *, is_strict: bool
+) -> dict[CandidateFile, list[Path]]:
     """Return the images with the number of each file in the most similar scenes.
 
     Depth and flow are often named after their sensor or method, as zed_7.npy is for cam0_7.png. Their title
     must only not be that of other images. With `is_strict`, as for ground truth, the titles must agree.
-    In a place that the user has named, a word that all files have and no image has is not a title.
+    In a source that the user has named, a word that all files have and no image has is not a title.
     """
     units = {unit for name in images.values() for unit in _UNIT.findall(name.pattern)}
     if len(units) == 1:  # Otherwise, they tell a001 from b001.
@@ -110,7 +110,7 @@ def match_numbers(
     word = _WORD if is_strict else _WORD_WITH_NUMBER
     found, kinds = {}, _find_kinds(images.values(), files.values(), word)
     for claim, name in files.items():
-        if kinds and not claim.image_paths and (claim.place or _LABEL_TYPE.search(name.start)):
+        if kinds and not claim.image_paths and (claim.source or _LABEL_TYPE.search(name.start)):
             pattern = word.sub(lambda each: "" if each[0] in kinds else each[0], name.pattern)
             name = name._replace(pattern=pattern)
         title = index.find_title(basename(claim.name))
@@ -134,7 +134,7 @@ def _find_kinds(images: Iterable[Numbered], files: Iterable[Numbered], word: re.
     return shared.difference(word.findall(known), _WORD.findall(known), PARTS)
 
 
-def is_doubtful(image: Path, claim: Claim, *, has_name: bool) -> bool:
+def is_doubtful(image: Path, claim: CandidateFile, *, has_name: bool) -> bool:
     """Return True if an image and its file share only numbers, and their words or folders differ."""
     own, other = (
         Numbered((), dirname(path), re.sub(r"\d+", "*", basename(path)))
@@ -171,7 +171,7 @@ def _have_other_numbers(image: Numbered, file: Numbered, *, is_strict: bool) -> 
     return any(one != other for one, other in chain.from_iterable(pairs))
 
 
-def _have_other_folders(image: Numbered, file: Numbered, claim: Claim) -> bool:
+def _have_other_folders(image: Numbered, file: Numbered, claim: CandidateFile) -> bool:
     """Return True for folders such as images/road and masks/hall, unless the user has named the second."""
     ours, theirs = diverging_folders(image.folder, file.folder)
     if not len(ours) == len(theirs) > 1 or without_kinds(f"{basename(ours[-2])} {basename(theirs[-2])}"):
@@ -181,7 +181,7 @@ def _have_other_folders(image: Numbered, file: Numbered, claim: Claim) -> bool:
     return bool(own) and is_other and not claim.is_stated(file.folder)
 
 
-def _have_other_titles(image: Numbered, file: Numbered, claim: Claim) -> bool:
+def _have_other_titles(image: Numbered, file: Numbered, claim: CandidateFile) -> bool:
     """Return True for pear_1 and apple_1."""
     if are_other_splits(image.scene, file.scene):
         return True

@@ -13,7 +13,7 @@ from lib.datasets.channels import find_channels
 from lib.datasets.constraints import find_frame_labels, find_known_in_frames
 from lib.files.ground_truth.labels import find_labels
 from lib.files.pairing.numbering import in_order
-from lib.files.pairing.places import Claim
+from lib.files.pairing.places import CandidateFile
 from lib.files.pairing.rule import Rule, pair_files
 from lib.files.pairing.sequences import name_frames
 from lib.runtime.errors import InputError
@@ -51,7 +51,9 @@ def count_calls(function, *args, **kwargs):
 
 def pair_frames(frames, files):
     """Return the file of each frame or None, and the rules."""
-    pairs = pair_files(frames, [Claim("depth" / file) for file in files], are_labels=False, by_order=True)
+    pairs = pair_files(
+        frames, [CandidateFile("depth" / file) for file in files], are_labels=False, by_order=True
+    )
     found = [Path(pairs[frame].claims[0].file.name) if frame in pairs else None for frame in frames]
     return found, {match.rule for match in pairs.values()}
 
@@ -386,7 +388,7 @@ def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
 def test_the_work_grows_linearly_with_the_number_of_scenes():
     def measure(n_scenes):
         images = [Path(f"rgb/scene{idx}/cam_{n}.jpg") for idx in range(n_scenes) for n in range(2)]
-        claims = [Claim(Path(f"depth/scene{2 * idx}/zed_0.png")) for idx in range(n_scenes)]
+        claims = [CandidateFile(Path(f"depth/scene{2 * idx}/zed_0.png")) for idx in range(n_scenes)]
         pairs, n_calls = count_calls(pair_files, images, claims, are_labels=False, by_order=True)
         assert len(pairs) == n_scenes // 2
         return n_calls
