@@ -14,7 +14,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch
 from PIL import Image
@@ -150,11 +150,16 @@ class Parser(argparse.ArgumentParser):
             quiet.set()
         else:
             quiet.clear()
+        return parsed
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse as usual. The columns of a table in `--data_root` count as given options."""
+        parsed, unknown = super().parse_known_args(args, namespace)
         if getattr(parsed, "data_root", None):
             from lib.cli.tables import take_table_options  # Inference does not wait for the datasets.
 
             take_table_options(parsed)
-        return parsed
+        return parsed, unknown
 
     def add_to_help(self, name: str, text: str) -> None:
         """Append a clause to the help of the option `--name`."""

@@ -13,6 +13,7 @@ import classify_superpixels
 import eval_base_model
 import eval_optflow_composite_model
 import train_base_model
+import train_optflow_composite_model
 from helpers import fails_with, make_quadrants, make_texture, write_flo
 from lib.datasets.base import explain_single_video, fingerprint, groups_of
 from lib.datasets.folder import FolderDataset
@@ -290,3 +291,14 @@ def test_polygons_outside_their_image_are_rejected():
     Path("data/a.geojson").write_text(json.dumps({"type": "Feature", "properties": {}, "geometry": polygon}))
     with pytest.raises(InputError, match="has no polygon inside"):
         open_table("image,ground_truth", "a.png,a.geojson")
+
+
+@pytest.mark.slow
+def test_a_composite_trains_on_the_column_extra_and_believes_that_zeros_are_measured():
+    save_images("a", "b")
+    for name in "ab":
+        save(f"data/d/{name}.npy", np.float32(np.tri(*SHAPE) * (9 + make_texture(*SHAPE) / 255)))
+    open_table("split,image,ground_truth,extra", "train,a.png,m/a.png,d/a.npy", "val,b.png,m/b.png,d/b.npy")
+    data = ["--data_root=data/samples.csv", "--extra_missing=-1"]
+    run = train_optflow_composite_model.main([*data, "--train_iter=1", "--batchsize=1", "--nworkers=0"])
+    assert (run.model.inputs.n_channels, len(run.data.scored_set)) == (1, 1)

@@ -48,8 +48,14 @@ def reject_markers(values: np.ndarray, name: str) -> None:
     Such a value may also be real, as the ground is in a height map, so only the user can tell.
     """
     for channel in np.moveaxis(values, 2, 0):
-        if (marker := _find_marker(channel)) is not None:
-            others = channel[np.isfinite(channel) & (channel != marker)]
+        if (marker := _find_marker(channel)) is None:
+            continue
+        others, sampled = (
+            each[np.isfinite(each) & (each != marker)]
+            for each in (channel, channel[::_SAMPLE_STEP, ::_SAMPLE_STEP])
+        )
+        # The sample may have missed the few values between, as in the ringing of a compressed mask.
+        if 2 * np.abs(others - marker).min() >= np.abs(sampled - marker).min():
             fraction = 1 - others.size / np.isfinite(channel).sum()
             exact = str(np.float32(marker)).removesuffix(".0")  # A rounded marker would match no pixel.
             absent = -1 if marker > -1 and others.min() > -1 else int(min(marker, others.min())) - 1
@@ -84,12 +90,6 @@ def _find_marker(channel: np.ndarray) -> float | None:
         if areas[idx] >= _MIN_AREA and distance > _MIN_DISTANCE * np.ptp(others):
             candidates.append(float(levels[idx]))
     for marker in candidates:
-        # The sample may have missed the few values between, as in the ringing of a compressed mask.
-        distances = [
-            np.abs(each[np.isfinite(each) & (each != marker)] - marker).min() for each in (channel, levels)
-        ]
-        if 2 * distances[0] < distances[1] and not is_sparse:
-            continue
         is_huge = abs(marker) > _MIN_DISTANCE * np.abs(levels[levels != marker]).max()
         if is_huge or marker in _FORMAT_MAXIMA or label(sampled == marker)[1] >= _MIN_HOLES:
             return marker
