@@ -16,6 +16,7 @@ _MIN_GAP_FRACTION, _MIN_GAP_STEPS, _MAX_GAP_STEPS = 0.03, 2, 10
 _MIN_GAP_GROWTH = 4  # The gap below a marker at the top is this many times the gap between the next values.
 _MIN_DISTANCE = 10  # of any other marker from the measurements, in multiples of their range
 _MIN_HOLES = 8  # A value in fewer separate areas may be a flat surface, unless it is a usual marker.
+_MASK_LEVELS = (*range(32), *range(224, 256))  # of a black and white mask in a lossy format
 _FORMAT_MAXIMA = tuple(2**n_bits - 1 for n_bits in range(8, 17))
 # Without a gap in the values, the pixels next to a hole still lie this fraction of the large measurements
 # away from its marker. Values that are only clipped, as in a saliency map, approach it smoothly.
@@ -55,7 +56,7 @@ def reject_markers(values: np.ndarray, name: str) -> None:
             for each in (channel, channel[::_SAMPLE_STEP, ::_SAMPLE_STEP])
         )
         # The sample may have missed the few values between, as in the ringing of a compressed mask.
-        if 2 * np.abs(others - marker).min() >= np.abs(sampled - marker).min():
+        if _MIN_DISTANCE * np.abs(others - marker).min() >= np.abs(sampled - marker).min():
             fraction = 1 - others.size / np.isfinite(channel).sum()
             exact = str(np.float32(marker)).removesuffix(".0")  # A rounded marker would match no pixel.
             absent = -1 if marker > -1 and others.min() > -1 else int(min(marker, others.min())) - 1
@@ -73,6 +74,8 @@ def _find_marker(channel: np.ndarray) -> float | None:
     sampled = rows[:, ::_SAMPLE_STEP]
     levels, counts = np.unique(sampled[~np.isnan(sampled)], return_counts=True)
     if len(levels) < 3:  # a constant or a binary mask
+        return None
+    if levels[-1] > _MASK_LEVELS[-1] / 2 and np.isin(levels, _MASK_LEVELS).all():
         return None
     areas = counts / counts.sum()
     if (marker := _find_zero_marker(rows, levels, areas)) is not None:

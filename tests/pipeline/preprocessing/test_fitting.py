@@ -97,6 +97,7 @@ CHANCE = RNG.random(SHAPE)
         (100 / (3 + np.indices(SHAPE)[0]), None),  # the ground, up to the horizon
         ((1 + DEPTH).clip(0, 80), None),
         (RNG.integers(0, 4, SHAPE), None),  # classes
+        (np.where(CHANCE < 0.5, 0, RNG.integers(250, 256, SHAPE)), None),  # a mask in JPEG
         (RNG.normal(-1, 1, SHAPE).clip(0), None),  # a dark band
         ((np.indices(SHAPE)[1] - 90).clip(0), None),  # a saliency map
         (np.where(np.indices(SHAPE)[1] < 30, 2 + CHANCE / 10, 6), None),  # an object before a flat wall
