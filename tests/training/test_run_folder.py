@@ -4,6 +4,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
+import torch
 from PIL import Image
 
 from lib.training import curves
@@ -48,3 +49,12 @@ def test_the_curves_start_with_the_score_and_join_the_losses():
 def test_a_run_without_validation_images_shows_no_score():
     figure = plot_training([{"step": 1, "loss": 3}, {"step": 1, "score": 1}], "asa")
     assert [axes.get_title() for axes in figure.axes] == ["Training loss"]
+
+
+def test_a_best_model_with_the_initial_weights_lists_the_images_of_its_run(tmp_path):
+    description = {"training_data": ["a", "b"], "initial_training_data": ["a"], "run_id": "1"}
+    folder = RunFolder(tmp_path, description, {"step": 0}, "asa", is_new=True)
+    folder.save("best_model.pth", {"step": 0, "weights": {}})
+    stored = torch.load(tmp_path / "best_model.pth")
+    assert stored["training_data"] == ["a", "b"]
+    assert not stored.keys() & {"initial_training_data", "run_id"}
