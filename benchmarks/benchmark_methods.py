@@ -100,7 +100,7 @@ def build_parser() -> cli.Parser:
     parser.add_argument(
         "--methods",
         nargs="+",
-        choices=[*DEFAULT_METHODS, "seeds"],
+        choices=[*DEFAULT_METHODS, "accurate", "seeds"],
         default=list(DEFAULT_METHODS),
         help="compare these methods",
     )
@@ -148,7 +148,8 @@ def main(argv: Sequence[str] | None = None) -> None:
 def load_methods(names: Sequence[str], factors: Sequence[int] = ()) -> dict[str, FunctionMethod]:
     """Return the installed methods by their option names, and warn about the others.
 
-    The method fast is followed by a variant for each of the downsampling `factors`.
+    The method fast is followed by a variant for each of the downsampling `factors`, and accurate by a variant
+    in bfloat16.
     """
     methods = {}
     for name in names:
@@ -159,6 +160,8 @@ def load_methods(names: Sequence[str], factors: Sequence[int] = ()) -> dict[str,
         if name == "fast":
             variants = [load_pretrained(name, factor) for factor in factors]
             methods |= {variant.name: variant for variant in variants}
+        if name == "accurate" and name in methods:
+            methods["accurate in bfloat16"] = load_pretrained(name, with_bfloat16=True)
     return methods
 
 
@@ -171,11 +174,14 @@ def load_method(name: str) -> FunctionMethod:
     return BASELINES.get(name) or load_pretrained(name)
 
 
-def load_pretrained(name: str, reduce: int | None = None) -> FunctionMethod:
+def load_pretrained(name: str, reduce: int | None = None, *, with_bfloat16: bool = False) -> FunctionMethod:
     """Return a pretrained model, at its own resolution unless `reduce` is given."""
-    segmenter = Segmenter.from_checkpoint(shipped_weights(name), reduce=reduce)
-    title = f"`{name}`" if reduce is None else f"`{name} --reduce {reduce}`"
-    return Pretrained(title, lambda image_rgb, n_spixels: segmenter(image_rgb, n_spixels).labels, {})
+    segmenter = Segmenter.from_checkpoint(shipped_weights(name), reduce=reduce, with_bfloat16=with_bfloat16)
+    options = f" --reduce {reduce}" if reduce else ""
+    options += " --precision bf16" if with_bfloat16 else ""
+    return Pretrained(
+        f"`{name}{options}`", lambda image_rgb, n_spixels: segmenter(image_rgb, n_spixels).labels, {}
+    )
 
 
 def measure_times(

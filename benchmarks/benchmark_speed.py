@@ -31,6 +31,8 @@ COMMANDS = {
     "start": "segment.py --version",
     "image": "segment.py frames/00000.jpg --out out.png",
     "folder": "segment.py frames --out out",
+    "accurate image": "segment.py frames/00000.jpg --base_model_weights accurate --out out.png",
+    "accurate flow": "segment.py clip.mp4 --flow --comp_model_weights accurate_flow --out out.mp4",
     "RGB-D": "segment.py frames --extra depth --out out",
     "video": "segment.py clip.mp4 --out out.mp4",
     "flow": "segment.py clip.mp4 --flow --out out.mp4",
@@ -56,6 +58,7 @@ PROGRAMS = {
     "start": "load()",
     "image": "load()(image, 200)",
     "folder": "rgb = load()\nfor each in read('frames'): rgb(each, 200)",
+    "accurate image": "load('accurate')(image, 200)",
     "RGB-D": "rgb = load()\n"
     "for each, depth in zip(read('frames'), read('depth')): rgb(each, 200, extra=depth)",
     "flow": "flow, frames = load('fast_flow'), list(read('frames'))\n"

@@ -191,13 +191,14 @@ def score_video(
     return average_frames(video.name, scores)
 
 
+def with_error(scores: Sequence[float], n_decimals: int = 3) -> str:
+    """Return the mean of some scores with its standard error, as text."""
+    error = standard_error(scores)
+    return f"{mean(scores):.{n_decimals}f} ± {math.nan if error is None else error:.{n_decimals}f}"
+
+
 def print_table(rows: Sequence[Row]) -> None:
     """Print the mean of each measure over the videos, and its difference to the flow model."""
-
-    def with_error(scores: Sequence[float]) -> str:
-        error = standard_error(scores)
-        return f"{mean(scores):.3f} ± {math.nan if error is None else error:.3f}"
-
     print(f"| measure | method | score | `{FLOW_MODEL}` minus the method |")
     print("| --- | --- | ---: | ---: |")
     for (measure,), measure_rows in group(rows, ["measure"]).items():

@@ -1,0 +1,260 @@
+"""The models with a head on the encoder of SAM 2.1. Most tests use a tiny random encoder."""
+
+import pickle
+import sys
+
+import dask.array as da
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from skimage.data import astronaut, stereo_motorcycle
+
+import eval_base_model
+import export_model
+import inference_base_model
+import train_head
+from helpers import fails_with
+from lib.checkpoints.weights import load_model, read_checkpoint
+from lib.interactive.regions import describe_regions
+from lib.networks import sam_head
+from lib.pipeline.encoding import head_maps
+from lib.runtime.errors import RunError
+from lib.training.build_models import build_adapted_model, build_channel_composite
+from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, Tracker, VideoGraph, segment_in_tiles
+
+pytest.importorskip("transformers")
+
+IMAGE = astronaut()[30:287, 100:401]  # The sides are odd, and the image is large enough to be halved.
+SMALL = IMAGE[::4, ::4]
+FLOW = np.zeros((*IMAGE.shape[:2], 2), np.float32)
+FLOW[80:160, 100:200] = 4
+
+
+@pytest.fixture
+def encoder_inputs():
+    """The height and the width of each input of the encoder."""
+    shapes = []
+    encoder = sam_head.load_encoder(torch.device("cpu"))
+    with encoder.register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape[2:]))):
+        yield shapes
+
+
+def encode(model, image=IMAGE, **inputs):
+    segmenter = model if isinstance(model, Segmenter) else Segmenter.from_checkpoint(model)
+    return segmenter.encode(segmenter.prepare(image, **inputs), 50)
+
+
+def to_segmenter(loaded):
+    return Segmenter(loaded.model, loaded.scales, merging=loaded.merging)
+
+
+@pytest.mark.parametrize(("suffix", "inputs"), [("", {}), ("_flow", {"flow": FLOW})])
+def test_the_head_adds_an_embedding_and_replaces_only_the_boundary_map(suffix, inputs):
+    fast, accurate = encode(f"fast{suffix}", **inputs), encode(f"accurate{suffix}", **inputs)
+    image = torch.from_numpy(np.pad(IMAGE, ((0, 1), (0, 1), (0, 0)), "edge")).movedim(-1, 0)[None] / 255
+    with torch.no_grad():
+        expected = load_model("accurate").model.head.predict(image)
+    torch.testing.assert_close(accurate.features, torch.cat([fast.features, expected[:, :-1]], dim=1))
+    np.testing.assert_allclose(accurate.contours, expected[0, -1], atol=1e-5)
+    np.testing.assert_array_equal(accurate.extra_contours, fast.extra_contours)
+
+
+def test_checkpoints_and_copies_hold_only_the_head_in_addition():
+    fast, accurate = (load_model(name).model for name in ("fast", "accurate"))
+    size = len(pickle.dumps(accurate))
+    segmenter = Segmenter(accurate, load_model("accurate").scales)
+    segmenter(SMALL, 10)
+    assert {name.split(".")[0] for name in accurate.state_dict().keys() - fast.state_dict()} == {"head"}
+    assert len(pickle.dumps(accurate)) == size < len(pickle.dumps(fast)) + 2e6
+
+
+@pytest.mark.parametrize(
+    ("reduce", "shape"), [(1, (544, 608)), (2, (288, 320)), (3, (192, 224)), (4, (160, 160))]
+)
+def test_the_encoder_has_twice_the_resolution(reduce, shape, encoder_inputs):
+    result = Segmenter.from_checkpoint("accurate", reduce=reduce)(IMAGE, 20)
+    assert encoder_inputs == [shape]
+    assert (result.labels.shape, result.n_measured) == (IMAGE.shape[:2], 20)
+
+
+@pytest.mark.parametrize("factor", [1, 2, 3, 4, 5, 8])
+def test_the_input_of_the_head_is_aligned_with_the_downsampled_image(factor):
+    ramps = np.dstack([*np.indices((83, 101)), np.zeros((83, 101))]).astype(np.float32)
+    resized = head_maps.resize_for_head(ramps, factor)
+    assert resized.shape == (2 * -(-83 // factor), 2 * -(-101 // factor), 3)
+    centers = (np.arange(len(resized)) + 0.5) * factor / 2 - 0.5
+    np.testing.assert_allclose(resized[3:-4, 5, 0], centers[3:-4], atol=0.1)
+
+
+def test_large_images_run_in_bounded_tiles_that_blend_without_a_seam(monkeypatch):
+    monkeypatch.setattr(head_maps, "_MAX_TILE_SIDE", 160)
+    head, tiles = sam_head.SamHead(), []
+
+    def predict(image_rgb):  # Like an embedding, the second channel differs between tiles.
+        tiles.append(image_rgb.shape[2:])
+        outputs = image_rgb[:, :1, ::2, ::2].repeat(1, head.N_FEATURES + 1, 1, 1)
+        outputs[:, 1] = len(tiles) % 2
+        return outputs
+
+    monkeypatch.setattr(head, "predict", predict)
+    image = np.random.default_rng(0).random((322, 1000, 3), np.float32)
+    (outputs,) = head_maps.predict_in_tiles(head, [image], torch.device("cpu"))
+    assert len(tiles) == 10
+    assert np.max(tiles) <= 320
+    np.testing.assert_allclose(outputs[0], image[::2, ::2, 0], atol=1e-6)
+    assert max(outputs[1].diff(dim=axis).abs().max() for axis in (0, 1)) < 0.03
+
+
+def test_the_encoder_runs_once_for_all_results_of_an_image(encoder_inputs):
+    result = Segmenter.from_checkpoint("accurate")(IMAGE, 50, with_features=True, with_soft_assignment=True)
+    assert result.at(10).n_measured == 10
+    assert result.soft_assignment.labels().shape == (1, *IMAGE.shape[:2])
+    assert len(encoder_inputs) == 1
+
+
+def test_the_detector_runs_only_for_a_video_graph():
+    segmenter, calls = Segmenter.from_checkpoint("accurate"), []
+    segmenter.model.contours.output_conv.register_forward_hook(lambda *_: calls.append(None))
+    segmenter(SMALL, 10)
+    assert not calls
+    frames = [np.roll(SMALL, shift, axis=1) for shift in (0, 2)]
+    accurate, fast = (VideoGraph(each, frames) for each in (segmenter, Segmenter.from_checkpoint("fast")))
+    assert len(calls) == 2
+    assert len(np.unique(accurate.supervoxels(5))) == len(np.unique(fast.supervoxels(5))) == 5
+
+
+def test_a_batch_gives_the_labels_of_single_images(device):
+    segmenter = Segmenter.from_checkpoint("accurate", device=device)
+    images = torch.from_numpy(np.stack([SMALL, SMALL[::-1]])).movedim(-1, 1)
+    singles = torch.stack([segmenter.labels(image, 12) for image in images])
+    assert (segmenter.labels(images, 12) == singles).float().mean() > 0.99
+
+
+def test_bfloat16_reaches_the_encoder():
+    encoder, dtypes = sam_head.load_encoder(torch.device("cpu")), []
+    with encoder.patch_embed.register_forward_hook(lambda _, __, output: dtypes.append(output.dtype)):
+        for with_bfloat16 in (False, True):
+            Segmenter.from_checkpoint("accurate", with_bfloat16=with_bfloat16)(SMALL, 10)
+    assert dtypes == [torch.float32, torch.bfloat16]
+
+
+def test_depth_masks_and_given_features():
+    segmenter = Segmenter.from_checkpoint("accurate")
+    is_near = FLOW[..., 0] > 0
+    labels = segmenter(IMAGE, 50, extra=np.where(is_near, 1.0, 3.0)).labels
+    is_near_label = np.bincount(labels.ravel(), is_near.ravel()) > np.bincount(labels.ravel()) / 2
+    assert (is_near_label[labels] == is_near).mean() > 0.995
+    masked = segmenter(IMAGE, 7, mask=is_near)
+    assert masked.n_measured == 7
+    np.testing.assert_array_equal(masked.labels >= 0, is_near)
+    given = segmenter(IMAGE, 50, pixel_features=segmenter.features(IMAGE, 50))
+    assert (given.labels == segmenter(IMAGE, 50).labels).mean() > 0.99
+
+
+def test_clicks_do_not_take_the_embedding_for_an_extra_channel():
+    segmenter = Segmenter.from_checkpoint("accurate")
+    assert describe_regions(segmenter.oversegment(encode(segmenter), 50), IMAGE).embedding_kind is None
+    selector = segmenter(IMAGE, 50).selector()
+    selector.add((100, 130))
+    assert selector.mask[100, 130]
+
+
+@pytest.mark.slow
+def test_tiles_and_tracks():
+    tiled = da.from_array(IMAGE, chunks=(257, 160, 3))
+    labels = np.asarray(segment_in_tiles(tiled, 16, segmenter=Segmenter.from_checkpoint("accurate")))
+    assert 250 < len(np.unique(labels)) < 330
+    tracker = Tracker(Segmenter.from_checkpoint("accurate_flow"), 20)
+    first, second = (tracker(np.roll(IMAGE, shift, axis=1)) for shift in (0, 1))
+    assert len(np.intersect1d(first.labels, second.labels)) >= 10
+
+
+def test_adapted_models_and_composites_keep_the_head():
+    base, depth = load_model("accurate"), FLOW[..., 0] + 1
+    expected = encode(to_segmenter(base))
+    adapted = build_adapted_model(base)
+    torch.nn.init.zeros_(adapted.model.fusion.output_conv.weight)  # Its boundary logit is then -4.
+    maps = encode(to_segmenter(adapted))
+    np.testing.assert_allclose(maps.contours, expected.contours + 4 / (1 + np.exp(4)), atol=1e-5)
+    for start in (base, adapted):
+        composite = build_channel_composite(start, 1)
+        assert not any(weight.requires_grad for weight in composite.model.head.parameters())
+        assert not composite.model.train().head.training
+        maps = encode(to_segmenter(composite), extra=depth)
+        np.testing.assert_array_equal(maps.contours, expected.contours)
+        maps = encode(to_segmenter(composite._replace(model=composite.model.colour_alone())))
+        torch.testing.assert_close(maps.features[:, -10:], expected.features[:, -10:])
+
+
+def test_the_layer_and_the_export_name_fast(tmp_path, capsys):
+    with pytest.raises(InputError, match="use fast"):
+        SuperpixelLayer.from_checkpoint("accurate")
+    assert "use fast" in fails_with(
+        export_model.main, ["--weights=accurate", f"--out={tmp_path}/a.pt2"], capsys
+    )
+
+
+def test_only_the_accurate_models_need_the_package(pretrained_encoder, monkeypatch, tmp_path, capsys):
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    Image.fromarray(SMALL).save(tmp_path / "image.png")
+    argv = [f"{tmp_path}/image.png", "--nspix=10", f"--out={tmp_path}/out.png"]
+    error = fails_with(inference_base_model.main, [*argv, "--base_model_weights=accurate"], capsys)
+    assert 'pip install ".[accurate]"' in error
+    inference_base_model.main(argv)
+    assert (tmp_path / "out.png").exists()
+
+
+def test_a_missing_or_damaged_download_gets_advice(pretrained_encoder, monkeypatch, tmp_path, caplog):
+    constants = pytest.importorskip("huggingface_hub.constants")
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(
+        RunError, match=f"hf download facebook/sam2.1-hiera-tiny .* {sam_head.ENCODER_REVISION}"
+    ):
+        Segmenter.from_checkpoint("accurate")
+
+    file = tmp_path / "truncated.safetensors"
+    file.write_text("truncated")
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *_, **__: file)
+    with pytest.raises(RunError, match="truncated.safetensors is damaged; delete it"):
+        Segmenter.from_checkpoint("accurate")
+    assert "downloading the image encoder of SAM 2.1 (156 MB)" in caplog.text
+
+
+@pytest.mark.slow
+def test_an_evaluation_runs_the_encoder_once_per_image(bsds_root, encoder_inputs):
+    argv = [f"--bsds_root={bsds_root}", "--base_model_weights=accurate", "--nworkers=0"]
+    n_calls = []
+    for counts in (["8"], ["8", "12", "20"]):
+        encoder_inputs.clear()
+        eval_base_model.main([*argv, "--nspix", *counts])
+        n_calls.append(len(encoder_inputs))
+    assert n_calls[0] == n_calls[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["fast", "fast_flow"])
+def test_the_script_trains_only_the_head(name, bsds_root, tmp_path, monkeypatch):
+    monkeypatch.setattr(train_head, "RECIPE", train_head.RECIPE | {"crop_size": 64, "batch_size": 2})
+    argv = [f"--bsds_root={bsds_root}", f"--weights={name}", "--init_weights=accurate", "--nworkers=0"]
+    trained, copied = (
+        read_checkpoint(train_head.main([*argv, f"--train_iter={n}", f"--out_dir={tmp_path}/{n}"]))["weights"]
+        for n in (2, 0)
+    )
+    pretrained = load_model(name.replace("fast", "accurate")).model.state_dict()
+    assert all(torch.equal(value, copied[key].to(value.dtype)) for key, value in pretrained.items())
+    changed = {key for key, value in trained.items() if not torch.equal(value, copied[key])}
+    assert changed == {key for key in trained if key.startswith("head.")}
+
+
+@pytest.mark.integration
+def test_the_pretrained_encoder_follows_objects_better(pretrained_encoder):
+    image, _, disparity = stereo_motorcycle()
+    is_known, errors = np.isfinite(disparity), {}
+    for name in ("fast", "accurate"):
+        labels = Segmenter.from_checkpoint(name)(image, 100).labels[is_known]
+        means = np.bincount(labels, disparity[is_known]) / np.bincount(labels).clip(min=1)
+        errors[name] = np.abs(means[labels] - disparity[is_known]).mean()
+    assert errors["accurate"] < 0.95 * errors["fast"]
