@@ -25,17 +25,26 @@ def apply_diff(diff, root):
 
 
 @pytest.mark.integration
-def test_the_added_term_is_an_option_and_a_part_of_the_loss(bsds_root, tmp_path):
+@pytest.mark.usefixtures("bsds_root")
+@pytest.mark.parametrize("script", ["train_base_model.py", "train_optflow_composite_model.py"])
+def test_the_added_term_is_an_option_and_a_part_of_the_loss(script, davis_root, tmp_path):
     section = PAGE.split("### Adding a loss term\n")[1].split("\n##")[0]
-    diff, command = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    diff, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    (command,) = (line for line in commands.splitlines() if script in line)
     shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")
     (tmp_path / "trained_models").symlink_to(REPO_ROOT / "trained_models")
-    for name in ("model.py", "ssn_superpixels.py", "train_base_model.py"):
+    for name in ("model.py", "ssn_superpixels.py", script):
         shutil.copy(REPO_ROOT / name, tmp_path)
     apply_diff(diff, tmp_path)
+    options = [*SHORT.split(), "--out_dir=log"]
+    if "--davis_root" in command:
+        videos = davis_root.rename(tmp_path / "DAVIS2016") / "both.txt"
+        options += [f"--davis_train_split={videos}", f"--davis_val_split={videos.with_name('one.txt')}"]
+        videos.with_name("one.txt").write_text("car\n")
 
-    run_python([*shlex.split(command)[1:], *SHORT.split()], tmp_path)
-    first, *_ = read_log(tmp_path / "log_entropy/log.jsonl")
+    run_python([*shlex.split(command)[1:], *options], tmp_path)
+    first, *_ = read_log(tmp_path / "log/log.jsonl")
     assert 0 < first["entropy"] < 0.022  # The entropy of nine candidates is at most 2.2.
-    assert first["loss"] == pytest.approx(first["reconstruction"] + first["position"] + first["entropy"])
-    assert read_checkpoint(tmp_path / "log_entropy/last_model.pth")["recipe"]["entropy_weight"] == 0.01
+    terms = "reconstruction", "position", "entropy", "affinity", "boundaries", "motion"
+    assert first["loss"] == pytest.approx(sum(first.get(name, 0) for name in terms))
+    assert read_checkpoint(tmp_path / "log/last_model.pth")["recipe"]["entropy_weight"] == 0.01
