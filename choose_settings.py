@@ -40,7 +40,9 @@ def main(argv: Sequence[str] | None = None) -> ChosenSettings:
     output = Output(args.out, "out", args.overwrite, f"settings of {file_sha256(args.weights)}")
     check_outputs([output], [args.weights])
     device = resolve_device(args.device)
-    segmenter = Segmenter(loaded.model, loaded.scales, device=device, merging=loaded.merging)
+    segmenter = Segmenter(
+        loaded.model, loaded.scales, device=device, merging=loaded.merging, extra_missing=args.extra_missing
+    )
     dataset: Any = open_dataset(args, sources[0], *splits[sources[0]])
     if args.data_root:
         dataset = take_split(dataset, "tuning", FOR_TUNING)

@@ -3,8 +3,8 @@
 The base model uses optical flow, depth or other extra channels without any training.
 
 The model is an SSNModel (model.py). For each image, a Segmenter (lib/segmenter.py) computes its pixel
-features, clusters them (lib/slic.py), and merges the clusters (lib/pipeline/merging). The loops over images
-and frames are in lib/inference/image_files.py and lib/inference/video_files.py.
+features, clusters them (lib/slic.py), and applies region merging (lib/pipeline/merging). The loops over
+images and frames are in lib/inference/image_files.py and lib/inference/video_files.py.
 """
 
 from __future__ import annotations
