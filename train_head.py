@@ -25,10 +25,7 @@ RECIPE: dict[str, Any] = {
     "max_grad_norm": 2.0,
 }
 
-EXAMPLES = (
-    "python %(prog)s --bsds_root BSR",
-    "python %(prog)s --weights fast_flow --init_weights accurate --train_iter 0",
-)
+EXAMPLES = ("python %(prog)s --bsds_root BSR",)
 
 
 def main(argv: Sequence[str] | None = None) -> Path:

@@ -335,10 +335,11 @@ def test_a_whole_area_beyond_the_range_is_rejected_unless_it_is_masked(layer, va
 def test_tensors_with_many_bands_follow_the_documented_axes():
     cubes = torch.rand(2, 40, 9, 33)
     expected = np.stack([superpixels(each.numpy(), 6, channel_axis=0) for each in cubes])
-    np.testing.assert_array_equal(superpixels(cubes[0], 6), expected[0])
+    np.testing.assert_array_equal(superpixels(cubes[0], 6, channel_axis=0), expected[0])
     np.testing.assert_array_equal(superpixels(cubes[0].movedim(0, -1), 6, channel_axis=-1), expected[0])
-    np.testing.assert_array_equal(superpixels(cubes, 6), expected)
+    with pytest.raises(InputError, match="a batch .* the axis 1"):
+        superpixels(cubes, 6)
     for batch, axis in [(cubes, 1), (cubes.movedim(1, -1), -1), (cubes.movedim(1, -1), 3)]:
         np.testing.assert_array_equal(superpixels(batch, 6, channel_axis=axis), expected)
-    with pytest.warns(UserWarning, match="channel_axis=-1"):
+    with pytest.raises(InputError, match="channel_axis=-1"):
         superpixels(torch.rand(40, 50, 8), 6)

@@ -28,7 +28,7 @@ def test_shipped_weights(name, n_mid_channels):
     loaded = load_model(shipped_weights(name))
     assert loaded.kind == ("composite" if name == "composite" else "base")
     assert loaded.model.n_mid_channels == n_mid_channels
-    with pytest.raises(InputError, match=r"no pretrained model 'large'; choose from fast, fast_flow, base"):
+    with pytest.raises(InputError, match=r"no pretrained model 'large'; choose from fast, fast_flow, acc"):
         shipped_weights("large")
 
 

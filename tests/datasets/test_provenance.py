@@ -111,11 +111,11 @@ def test_other_frames_of_a_training_video_count(davis_root, base_weights, count_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("option", "n_seen"), [("init_weights", 0), ("teacher", 4)])
+@pytest.mark.parametrize("option", ["init_weights", "teacher"])
 def test_a_run_inherits_the_training_data_of_its_sources(
-    option, n_seen, bsds_root, own_images, base_weights, tmp_path, count_seen
+    option, bsds_root, own_images, base_weights, tmp_path, count_seen
 ):
-    """Fine-tuning gains nothing in one step, so its best model has not seen the images of the run."""
+    """Fine-tuning gains nothing in one step, but which images evaluate a run must not depend on that."""
     inherited, own = BSDSDataset(bsds_root, "test"), FolderDataset(own_images)
     add_entries(base_weights, provenance.describe_training_data(inherited.subset([0]), []))
     held_out = write_scenes(tmp_path / "held_out", make_scenes("rgb", 1))
@@ -124,7 +124,7 @@ def test_a_run_inherits_the_training_data_of_its_sources(
     train_base_model.main(f"{data} {sizes} --{option} {base_weights} --recipe original --nworkers 0".split())
     best, last = (tmp_path / "log" / f"{name}_model.pth" for name in ("best", "last"))
     assert (count_seen(best, inherited), count_seen(last, inherited)) == (2, 2)
-    assert (count_seen(best, own), count_seen(last, own)) == (n_seen, 4)
+    assert (count_seen(best, own), count_seen(last, own)) == (4, 4)
 
 
 def test_scores_on_unedited_propagated_masks_cause_a_warning(tmp_path, caplog):

@@ -78,6 +78,16 @@ def write_flow_files(folder, video, n_frames, suffix=".flo"):
         write_flo(path, flow) if suffix == ".flo" else np.save(path, flow)
 
 
+def write_estimated_flow(video):
+    """Write flow that matches the frames."""
+    cv2 = pytest.importorskip("cv2")
+    frames = [cv2.imread(str(file), 0) for file in sorted(Path("videos/images", video).iterdir())]
+    Path("videos/flow", video).mkdir(parents=True)
+    for idx in range(len(frames) - 1):
+        flow = cv2.DISOpticalFlow_create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM).calc(*frames[idx : idx + 2], None)
+        np.save(f"videos/flow/{video}/{idx:05}.npy", flow)
+
+
 def open_videos(root="videos", **options):
     return FolderDataset(Path(root), flow_paths=(), **options)
 
@@ -122,8 +132,8 @@ def test_training_evaluation_and_inference_get_the_same_flow(paths, monkeypatch)
     other_shot = [(255 - image[..., ::-1], mask) for image, mask in draw(1, (0, 1))]
     write_video("bay", [first, second, second, third, *other_shot], [0, 1, 3, 4, 5])
     write_video("reef", draw(2, (-1, 0, 1)), [1])
-    for video, n_frames in [("bay", 6), ("reef", 3)] if paths else ():
-        write_flow_files("videos/flow", video, n_frames, ".npy")
+    for video in ("bay", "reef") if paths else ():
+        write_estimated_flow(video)
     data = training.main([*ON_VIDEOS, *paths, *ONE_STEP]).data
     dataset = pickle.loads(pickle.dumps(data.scored_set))  # as for a spawned worker
     trained = [image.extra for image in dataset]

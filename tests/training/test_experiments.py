@@ -53,7 +53,7 @@ def test_a_run_resumes_with_other_hyperparameters(train, tmp_path, caplog):
             ["--half_resolution", "--distill_steps"],
         ),
         ("--patience 3 --contour_crops 0 --hold_out 3", ["--hold_out", "--patience"]),
-        ("--recipe adapt --loss soft_iou --quarter_turns", ["--loss", "--nspix"]),
+        ("--recipe adapt --loss soft_iou --quarter_turns", ["--nspix", "--loss"]),
     ],
 )
 @pytest.mark.usefixtures("no_training")

@@ -11,6 +11,7 @@ import torch
 from lib.checkpoints.weights import load_model
 from lib.losses import motion_loss
 from lib.runtime.defaults import VOID
+from lib.runtime.errors import InputError
 from lib.training import engine
 from lib.training.build_models import build_adapted_model, build_flow_composite
 from lib.training.data import prepare_data
@@ -144,13 +145,13 @@ def test_classes_without_a_background_train_all_channels_by_affinity(widths, has
     assert ("assumed to show static classes" in caplog.text) != has_objects
 
 
-def test_own_videos_with_stored_flow_need_no_opencv(monkeypatch, caplog):
+def test_the_recipe_for_own_videos_does_not_change_without_opencv(monkeypatch):
     monkeypatch.setitem(sys.modules, "cv2", None)
     monkeypatch.delitem(sys.modules, synthetic_motion.__name__)
     monkeypatch.delattr(sys.modules[synthetic_motion.__package__], "synthetic_motion")
     crops = build_crops(make_scene("flow"), keeps_appearance=True, batch_size=1)
-    assert all(crops[idx]["motion"].any() for idx in range(16))
-    assert "without OpenCV" in caplog.text
+    with pytest.raises(InputError, match="pip install opencv-python-headless"):
+        crops[0]
 
 
 def train(start, n_steps, resume=None):

@@ -74,6 +74,8 @@ def test_smooth_and_noisy_channels_have_no_steps(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_STEPS)
 def test_steps_reveal_an_object(segmenter, name):
+    if name == "saturated sky":  # An absent marker states that the sky is measured.
+        segmenter = Segmenter.from_checkpoint(extra_missing=-1)
     regions = segmenter(IMAGE, 20, extra=WITH_STEPS[name])
     found = (regions.mean_of(DISK) > 0.5)[regions.labels]
     assert (found & DISK).sum() / (found | DISK).sum() > 0.9
