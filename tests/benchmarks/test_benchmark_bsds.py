@@ -3,38 +3,20 @@
 import numpy as np
 import pytest
 
-from benchmarks import benchmark_ablation, benchmark_batches, benchmark_curves, benchmark_narrow
-from lib.evaluation.methods import GRID, FunctionMethod
+import eval_base_model
+from benchmarks import benchmark_ablation, benchmark_batches, benchmark_narrow, plot_curves
 
 pytestmark = pytest.mark.benchmark
 
 
-@pytest.fixture
-def _grid_as_seeds(monkeypatch):
-    """Replace SEEDS, which needs a special build of OpenCV."""
-    monkeypatch.setattr(benchmark_curves, "check_ximgproc", lambda: None)
-    monkeypatch.setattr(benchmark_curves, "TUNED_SEEDS", FunctionMethod("seeds", GRID.label, {}))
-
-
-@pytest.mark.usefixtures("_grid_as_seeds")
-def test_curves_show_every_method_at_its_measured_numbers(bsds_root, base_weights, tmp_path):
-    options = [f"--bsds_root={bsds_root}", f"--reference={base_weights}", f"--out={tmp_path}/curves.png"]
-    rows = benchmark_curves.main([*options, "--limit=1", "--nspix", "20", "8"])
+def test_curves_show_every_method_at_its_measured_numbers(bsds_root, tmp_path):
+    options = [f"--bsds_root={bsds_root}", f"--out_dir={tmp_path}/results", "--compare", "grid"]
+    (rows,) = eval_base_model.main([*options, "--nspix", "20", "8"]).values()
+    panels = plot_curves.main([f"{tmp_path}/results/summary.csv", f"--out={tmp_path}/curves.png"]).axes
     assert (tmp_path / "curves.png").is_file()
-    assert {row["images"] for row in rows} == {1}
-    panels = benchmark_curves.plot_scores(rows).axes
-    assert len(panels) == 3
-    counts = {line.get_label(): list(line.get_xdata()) for line in panels[0].lines}
-    assert list(counts) == ["fast (ours)", "base (ours)", "SSN (vvarga90)", "tuned SLIC", "tuned SEEDS"]
-    assert counts["fast (ours)"] == [8, 20]
-    assert counts["tuned SEEDS"][1] < 20
-
-
-@pytest.mark.usefixtures("_grid_as_seeds")
-def test_missing_reference_is_reported(bsds_root, capsys):
-    with pytest.raises(SystemExit):
-        benchmark_curves.main([f"--bsds_root={bsds_root}", "--reference=missing.pth"])
-    assert "missing.pth" in capsys.readouterr().err
+    curves = {line.get_label(): line.get_xydata().tolist() for line in panels[0].lines}
+    assert list(curves) == ["fast", "grid"]
+    assert curves["fast"] == sorted([row["n_spixels"], row["asa"]] for row in rows if row["method"] == "base")
 
 
 def test_every_ablation_changes_the_superpixels(bsds_root, capsys):

@@ -77,12 +77,11 @@ def test_the_rows_of_the_manual(table):
 
 
 def test_the_rows_of_the_readme():
-    page = (REPO_ROOT / "README.md").read_text("utf-8").replace("**", "")
-    titles = {"SLIC": "SLIC", **MODELS, "control": "without motion"}
-    for method, title in titles.items():
-        cells = [format_cell(*column, method).split()[0] for column in JHMDB]
-        assert f"{title} | {' | '.join(cells)} |\n" in page, (method, cells)
-    assert " and ".join(format_cell(*column, GAIN).removeprefix("+") for column in JHMDB) in page
+    page = (REPO_ROOT / "README.md").read_text("utf-8")
+    for model in ("fast", "accurate"):
+        names = model, f"{model}_flow"
+        cells = [format_cell("accurate_jhmdb", "object IoU at 50", name).split()[0] for name in names]
+        assert f"`{model}` and `{model}_flow` | {' | '.join(cells)} |\n" in page
 
 
 def test_the_loss_on_visal():

@@ -1,3 +1,4 @@
+<<<<<<< Updated upstream
 """Plot ASA, boundary recall and compactness against the number of superpixels on BSDS500 test.
 
 The methods are the pretrained models fast and base, and the tuned SLIC and SEEDS. Each method is called once
@@ -9,10 +10,23 @@ pip uninstall opencv-python-headless && pip install opencv-contrib-python-headle
 
 from collections.abc import Sequence
 from dataclasses import replace
+=======
+"""Plot ASA and boundary recall over the number of superpixels, from the summary.csv of an evaluation.
+
+This command draws the figure of the README:
+
+    python -m benchmarks.plot_curves benchmarks/results/bsds500_summary.csv --out docs/curves.png
+"""
+
+import argparse
+import csv
+from collections.abc import Sequence
+>>>>>>> Stashed changes
 from pathlib import Path
 
 from matplotlib.figure import Figure
 
+<<<<<<< Updated upstream
 from benchmarks.scoring import mean_scores
 from lib import cli
 from lib.cli.entry_point import with_options
@@ -108,4 +122,36 @@ def plot_scores(rows: Sequence[Row]) -> Figure:
 
 if __name__ == "__main__":
     keep_freed_memory()
+=======
+from lib.outputs.plots import Curve, plot_curves, save_figure
+
+PANELS = {"Achievable segmentation accuracy (ASA)": "asa", "Boundary recall": "boundary_recall"}
+
+
+def main(argv: Sequence[str] | None = None) -> Figure:
+    """Write the figure, and return it."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("summary", type=Path, help="read this summary.csv of an evaluation on one dataset")
+    parser.add_argument("--out", type=Path, default=Path("curves.png"), help="write the figure to this file")
+    args = parser.parse_args(argv)
+    with args.summary.open(encoding="utf-8-sig", newline="") as file:
+        rows = [row for row in csv.DictReader(file) if not row["video"]]
+
+    methods: dict[str, list[dict[str, str]]] = {}
+    for row in sorted(rows, key=lambda row: float(row["requested"])):
+        methods.setdefault(row["model"] or row["method"], []).append(row)
+    panels: dict[str, dict[str, Curve]] = {title: {} for title in PANELS}
+    for title, metric in PANELS.items():
+        for name, runs in methods.items():
+            counts = [float(run["n_spixels"]) for run in runs]
+            panels[title][name] = counts, [float(run[metric]) for run in runs]
+    figure = plot_curves(panels, x_label="Number of superpixels", title=rows[0]["dataset"])
+    save_figure(figure, args.out)
+    return figure
+
+
+if __name__ == "__main__":
+>>>>>>> Stashed changes
     main()
