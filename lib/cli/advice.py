@@ -13,7 +13,7 @@ from typing import Any
 
 from lib.cli.entry_point import REPO_ROOT, runs_as_package
 from lib.datasets.base import FileDataset
-from lib.files.pairing.places import UNPACKED
+from lib.files.pairing.candidates import UNPACKED
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.notices import RESULT
 from lib.training.data import TrainingData

@@ -10,8 +10,8 @@ from typing import Any
 from lib.datasets.channels import Gap
 from lib.datasets.folder import FolderDataset
 from lib.datasets.table import Row, read_rows, split_cell, split_entry
+from lib.files.pairing.candidates import fixed_folder, folder_of, is_pattern
 from lib.files.pairing.listing import NAME
-from lib.files.pairing.places import fixed_folder, folder_of, is_pattern
 from lib.files.text import is_table
 from lib.files.values import split_array_name
 from lib.runtime.errors import InputError

@@ -33,9 +33,9 @@ from lib.files.ground_truth.meaning import warn_of_skipped_shapes
 from lib.files.ground_truth.vector_files import VectorFile
 from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_shape
 from lib.files.marks import PARTIAL, has_mark, read_mark
+from lib.files.pairing.candidates import describe_lacking, fixed_folder, leave_out_channels, leave_out_files
 from lib.files.pairing.kinds import IMAGE_WORDS, LABEL_WORD, PARTS
 from lib.files.pairing.listing import NAME, list_below, list_visible, log_left_out
-from lib.files.pairing.places import describe_lacking, fixed_folder, leave_out_channels, leave_out_files
 from lib.files.pairing.sequences import FrameSequence, by_frame, find_videos, videos_of
 from lib.files.reading import advise_extraction
 from lib.files.stacks import is_video
@@ -68,7 +68,7 @@ def discover_samples(
     root : Path
         A folder or a zip file.
     label_places : sequence of str
-        Sources of ground truth, as described in `lib.files.pairing.places`. They may be relative to `root`.
+        Sources of ground truth, as described in `lib.files.pairing.candidates`. They may be relative to `root`.
         Without them, the ground truth is first searched next to the images. If some images have none there,
         the search continues in all of `root`, and next to `root` if that has a name such as `images`. Zip
         files are searched last.

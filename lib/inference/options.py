@@ -15,7 +15,7 @@ class RunOptions:
     nspix: int = 200  # requested number of superpixels; with `levels`, the largest of them
     spixel_size: float | None = None  # mean width of a superpixel in pixels, instead of `nspix`
     levels: Sequence[int] = ()  # numbers of superpixels of a hierarchy, in ascending order
-    within: Sequence[str] = ()  # sources of mask constraints; see `lib.files.pairing.places`
+    within: Sequence[str] = ()  # sources of mask constraints; see `lib.files.pairing.candidates`
     focus: Sequence[str] = ()  # sources of focus maps
     out: str | None = None  # path of the overlay
     save_labels: str | None = None

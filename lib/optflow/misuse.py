@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from lib.files.images import ImageReader
-from lib.files.pairing.places import fixed_folder, is_pattern, list_files
+from lib.files.pairing.candidates import fixed_folder, is_pattern, list_files
 from lib.files.pairing.sequences import videos_of
 from lib.files.videos import video_of_images
 from lib.optflow.archive import archive_name

@@ -13,7 +13,7 @@ from lib.datasets.samples import UNSPLIT, Sample, group_videos, sort_frames
 from lib.datasets.table import COLUMNS, SEPARATOR, AnnotationFile
 from lib.files.atomic import atomic_path, prepare_out_dir
 from lib.files.ground_truth.annotation_files import DrawnImage
-from lib.files.pairing.places import folder_of
+from lib.files.pairing.candidates import folder_of
 from lib.files.stacks import StackEntry
 from lib.files.text import NO_VALUE
 from lib.outputs.spreadsheets import open_table

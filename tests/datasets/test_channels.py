@@ -20,7 +20,7 @@ from lib.datasets.constraints import find_known_in_frames
 from lib.datasets.folder import FolderDataset
 from lib.datasets.sources import Sources, measure_channels, read_inputs
 from lib.files.images import read_mask
-from lib.files.pairing.places import leave_out_files
+from lib.files.pairing.candidates import leave_out_files
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 

@@ -16,10 +16,10 @@ import numpy as np
 from lib.files.ground_truth.annotation_files import DRAWN_SUFFIXES, SUPERPIXEL, DrawnImage
 from lib.files.ground_truth.label_maps import LOSSY_SUFFIXES, own_folders, read_label_map
 from lib.files.ground_truth.meaning import Label, Labelled
+from lib.files.pairing.candidates import NUMBER, CandidateFile, ask_to_choose, folder_of, without_shared_start
 from lib.files.pairing.first_frames import claim_first_frames
 from lib.files.pairing.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD
 from lib.files.pairing.mask_folders import find_other_videos
-from lib.files.pairing.places import NUMBER, CandidateFile, ask_to_choose, folder_of, without_shared_start
 from lib.files.pairing.rule import Match, Rule, log_pairs, pair_files
 from lib.files.pairing.sequences import list_other_images
 from lib.files.pairing.shifts import describe_shift, describe_two_readings

@@ -10,9 +10,9 @@ import yaml
 
 from lib.files.ground_truth.label_maps import color_key
 from lib.files.ground_truth.stored_labels import Key
+from lib.files.pairing.candidates import UNPACKED
 from lib.files.pairing.kinds import IMAGE_WORDS, PARTS
 from lib.files.pairing.listing import list_visible
-from lib.files.pairing.places import UNPACKED
 from lib.files.reading import named_errors
 from lib.files.text import read_text
 from lib.runtime.errors import InputError

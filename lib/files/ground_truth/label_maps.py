@@ -16,7 +16,7 @@ from skimage.segmentation import clear_border
 
 from lib.files.ground_truth.stored_labels import Key, StoredLabels
 from lib.files.images import check_header, lay_over, read_stored, read_upright
-from lib.files.pairing.places import folder_of, without_shared_start
+from lib.files.pairing.candidates import folder_of, without_shared_start
 from lib.files.reading import StoredImage, named_errors, opacity_of
 from lib.files.tiff import NODATA_TAG
 from lib.runtime.errors import InputError

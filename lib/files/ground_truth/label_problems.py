@@ -13,9 +13,9 @@ from lib.files.ground_truth.annotation_files import DRAWN_SUFFIXES
 from lib.files.ground_truth.label_maps import is_pickled
 from lib.files.ground_truth.labels import GEOJSON, PICKLED, Labelled, is_unedited_output, read_files
 from lib.files.images import is_image
+from lib.files.pairing.candidates import claim_files, folder_of, list_files
 from lib.files.pairing.kinds import LABEL_WORD
 from lib.files.pairing.listing import NAME, list_visible
-from lib.files.pairing.places import claim_files, folder_of, list_files
 from lib.files.pairing.rule import pair_files
 from lib.runtime.errors import InputError
 

@@ -42,9 +42,7 @@ from lib.files.ground_truth.meaning import Decision, Label, Labelled
 from lib.files.ground_truth.vector_files import VectorFile
 from lib.files.images import is_image, read_stored
 from lib.files.marks import SOFTWARE, mark_of, read_mark
-from lib.files.pairing.kinds import LABEL_WORD, without_kinds
-from lib.files.pairing.listing import NAME, list_below
-from lib.files.pairing.places import (
+from lib.files.pairing.candidates import (
     NUMBER,
     UNPACKED,
     CandidateFile,
@@ -53,6 +51,8 @@ from lib.files.pairing.places import (
     is_pattern,
     list_files,
 )
+from lib.files.pairing.kinds import LABEL_WORD, without_kinds
+from lib.files.pairing.listing import NAME, list_below
 from lib.files.pairing.rule import Rule, pair_files
 from lib.files.reading import named_errors
 from lib.runtime.defaults import VOID

@@ -13,8 +13,8 @@ from scipy import ndimage
 from skimage.measure import label as find_components
 
 from lib.files.ground_truth.stored_labels import Key
+from lib.files.pairing.candidates import folder_of, without_shared_start
 from lib.files.pairing.kinds import PARTS
-from lib.files.pairing.places import folder_of, without_shared_start
 
 logger = logging.getLogger(__name__)
 

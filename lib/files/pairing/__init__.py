@@ -11,7 +11,7 @@ Other layouts are described by a pattern with `{name}`, and do not get a rule of
 Read the modules in this order:
 
 1. `rule` applies the steps above, in `pair_files`.
-2. `listing` and `places` list the files of a folder or a pattern.
+2. `listing` and `candidates` list the files of a folder or a pattern.
 3. `kinds` holds the words that say what a file is, such as "mask", and `names` matches the other words.
 4. `numbering` reads frame numbers and timestamps, and `sequences` groups files into videos.
 5. `titles` matches frame numbers, and `scenes` tells the folders of different scenes apart.

@@ -9,10 +9,10 @@ from glob import escape
 from os.path import basename, dirname, join
 from pathlib import Path
 
+from lib.files.pairing.candidates import CandidateFile, folder_of
 from lib.files.pairing.kinds import FRAME_WORD, Words, spell, words_of
 from lib.files.pairing.listing import NAME, list_visible
 from lib.files.pairing.numbering import in_order
-from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.sequences import is_in_video_file, name_video
 from lib.runtime.errors import InputError
 

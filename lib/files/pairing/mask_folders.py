@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
+from lib.files.pairing.candidates import CandidateFile, folder_of
 from lib.files.pairing.kinds import VIDEO_SUFFIXES, VIDEO_WORD, spell, without_kinds, words_of
 from lib.files.pairing.listing import list_visible
-from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.rule import Match
 from lib.files.pairing.scenes import count_shared, diverging_folders, keep_best
 from lib.runtime.errors import InputError

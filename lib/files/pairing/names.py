@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
+from lib.files.pairing.candidates import NUMBER, OME, CandidateFile, folder_of
 from lib.files.pairing.kinds import (
     FRAME_OR_EXTRA_WORD,
     FRAME_OR_LABEL_WORD,
@@ -18,7 +19,6 @@ from lib.files.pairing.kinds import (
     words_of,
 )
 from lib.files.pairing.numbering import ADDED_BY_TOOLS, is_padded_more
-from lib.files.pairing.places import NUMBER, OME, CandidateFile, folder_of
 from lib.files.pairing.scenes import SceneIndex, subject_of, subjects_in
 
 _DRIVE_SPLIT = re.compile(r"(?<=^\d\d)_(training|test)$")  # The labels of DRIVE omit it.

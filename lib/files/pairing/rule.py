@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from lib.files.pairing.candidates import CandidateFile, folder_of
 from lib.files.pairing.kinds import (
     DEPTH_WORD,
     IMAGE_WORDS,
@@ -35,7 +36,6 @@ from lib.files.pairing.numbering import (
     read_numbers,
     read_timestamps,
 )
-from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.scenes import are_other_splits, count_shared, diverging_folders, keep_best, subject_of
 from lib.files.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
 from lib.files.pairing.titles import (

@@ -17,9 +17,9 @@ from os.path import basename, dirname, splitext
 from pathlib import Path
 from typing import Any, TypeVar
 
+from lib.files.pairing.candidates import CandidateFile, without_shared_start
 from lib.files.pairing.kinds import DEPTH_WORD, KIND_WORD, PARTS, VIDEO_SUFFIXES, Words, spell, words_of
 from lib.files.pairing.listing import is_hidden
-from lib.files.pairing.places import CandidateFile, without_shared_start
 
 T = TypeVar("T")
 

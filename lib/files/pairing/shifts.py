@@ -10,10 +10,10 @@ from pathlib import Path
 
 import numpy as np
 
+from lib.files.pairing.candidates import CandidateFile, folder_of, for_all_scenes
 from lib.files.pairing.kinds import Words, spell
 from lib.files.pairing.listing import NAME
 from lib.files.pairing.numbering import counter_of
-from lib.files.pairing.places import CandidateFile, folder_of, for_all_scenes
 from lib.files.pairing.rule import ANNOTATION_NUMBER, Match, group_claims, match_sequences
 from lib.files.pairing.scenes import are_other_splits
 from lib.files.pairing.sequences import find_videos

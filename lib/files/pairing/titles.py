@@ -10,9 +10,9 @@ from os.path import basename, dirname, join
 from pathlib import Path
 from typing import NamedTuple
 
+from lib.files.pairing.candidates import CandidateFile, folder_of
 from lib.files.pairing.kinds import KIND_WORD, PARTS, Words, spell, without_kinds, words_of
 from lib.files.pairing.numbering import is_padded_more, original_names
-from lib.files.pairing.places import CandidateFile, folder_of
 from lib.files.pairing.scenes import SceneIndex, are_other_splits, diverging_folders, subject_of
 from lib.files.pairing.sequences import FrameSequence
 

@@ -12,8 +12,8 @@ from hypothesis import given, settings, strategies as st
 from lib.datasets.channels import find_channels
 from lib.datasets.constraints import find_frame_labels, find_known_in_frames
 from lib.files.ground_truth.labels import find_labels
+from lib.files.pairing.candidates import CandidateFile
 from lib.files.pairing.numbering import in_order
-from lib.files.pairing.places import CandidateFile
 from lib.files.pairing.rule import Rule, pair_files
 from lib.files.pairing.sequences import name_frames
 from lib.runtime.errors import InputError
