@@ -74,8 +74,8 @@ def open_data(args: Namespace) -> list[ClickData]:
     videos = [DAVISDataset(args.davis_root, split, parameter="davis_root") for split in ("train", "val")]
     stills = BSDSDataset(args.bsds_root, "train")
     kept = [idx for idx, file in enumerate(stills.image_files) if file.stem not in IN_GRABCUT]
-    instances = FolderDataset(args.coco_root, label_places=["gt"], parameter="coco_root")
-    salient = FolderDataset(args.duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
+    instances = FolderDataset(args.coco_root, label_sources=["gt"], parameter="coco_root")
+    salient = FolderDataset(args.duts_root, label_sources=["DUTS-TR-Mask"], parameter="duts_root")
     check_mask_sizes(salient, instances, stills)
     splits = [*map(split_by_content, (salient, instances, stills.subset(kept))), videos]
     return [ClickData(*split) for split in zip(*splits, strict=True)]

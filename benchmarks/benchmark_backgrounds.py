@@ -44,7 +44,7 @@ def place_on_backdrop(image_rgb: np.ndarray, is_object: np.ndarray, backdrop: st
 
 def draw_scenes(duts_root: Path, n_objects: int) -> Iterator[tuple[str, np.ndarray, np.ndarray, np.ndarray]]:
     """Yield the name of a background, an image with it, and the masks of the object and of the background."""
-    dataset = FolderDataset(duts_root, label_places=["DUTS-TR-Mask"], parameter="duts_root")
+    dataset = FolderDataset(duts_root, label_sources=["DUTS-TR-Mask"], parameter="duts_root")
     _, held_out = split_by_content(dataset)
     images = (held_out[idx] for idx in np.random.default_rng(0).permutation(len(held_out)).tolist())
     usable = (image for image in images if 0 < np.mean(image.annotations[0] > 0) < MAX_AREA)

@@ -56,7 +56,7 @@ _OPTIONS = {
     "frame_idx": "optflow_data_fr_idx",
     "images": "image",
     "ignore_background": "eval_iou_ignore_background",
-    "label_places": "labels",
+    "label_sources": "labels",
     "learning_rate": "lr",
     "n_annotations": "nannotations",
     "n_extra_features": "optflow_deepfdim",

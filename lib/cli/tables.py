@@ -43,14 +43,14 @@ def check_table_options(args: argparse.Namespace, dataset: FolderDataset) -> Non
     A command for a folder therefore also works with its table. The extra channels are put into the order of
     `--extra`, which may follow a checkpoint.
     """
-    rows, places = dataset.rows.values(), getattr(args, "extra", None) or []
-    stated = _describe_sources(list(read_rows(dataset.root).values()), dataset.root) if places else []
-    if sorted(places) == sorted(stated) and places != stated:
+    rows, sources = dataset.rows.values(), getattr(args, "extra", None) or []
+    stated = _describe_sources(list(read_rows(dataset.root).values()), dataset.root) if sources else []
+    if sorted(sources) == sorted(stated) and sources != stated:
         extras: Any = dataset.extras
-        order = [stated.index(place) for place in places]
+        order = [stated.index(source) for source in sources]
         dataset.extras = [replace(each, sources=[each.sources[idx] for idx in order]) for each in extras]
-    elif len(places) != len(stated):
-        text = f"names {len(places)} sources, but the column extra of {dataset.root} has {len(stated)}"
+    elif len(sources) != len(stated):
+        text = f"names {len(sources)} sources, but the column extra of {dataset.root} has {len(stated)}"
         raise InputError(f"{text}; list the files of each image there", parameter="extra")
     roots = args.data_root, getattr(args, "val_data_root", None)
     if not all(map(is_table, filter(None, roots))):  # The options describe the folder.
@@ -59,8 +59,10 @@ def check_table_options(args: argparse.Namespace, dataset: FolderDataset) -> Non
         "labels": [label.file for row in rows for label in row.labels],
         "flow": [file for row in rows for file in row.flow[:2] if file],
     }
-    if sorted(places) != sorted(stated) and "image" not in args:  # The classifier's option is for its inputs.
-        files["extra"] = [source.path for row in rows for source in row.extra if not isinstance(source, Gap)]
+    if (
+        sorted(sources) != sorted(stated) and "image" not in args
+    ):  # The classifier's option is for its inputs.
+        files["extra"] = [each.path for row in rows for each in row.extra if not isinstance(each, Gap)]
     for name, listed in files.items():
         given = getattr(args, name, None)
         if given and not (listed and all(_may_hold(given, file) for file in listed)):
@@ -90,11 +92,11 @@ def _describe_sources(rows: Sequence[Row], table: Path) -> list[str]:
     return sources
 
 
-def _may_hold(places: Sequence[str], file: Path) -> bool:
+def _may_hold(sources: Sequence[str], file: Path) -> bool:
     """Return True if a file is in or below one of some sources, which may be relative to any folder."""
     path = os.path.join(folder_of(file), file.name, "")
-    for place, _ in map(split_array_name, places):
-        fixed = fixed_folder(place) if is_pattern(place) else place
+    for source, _ in map(split_array_name, sources):
+        fixed = fixed_folder(source) if is_pattern(source) else source
         starts = (
             os.path.join(os.sep, each, "") for each in (os.path.normpath(fixed), os.path.realpath(fixed))
         )

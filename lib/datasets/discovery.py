@@ -55,8 +55,8 @@ _SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 def discover_samples(
     root: Path,
     *,
-    label_places: Sequence[str] = (),
-    channel_places: Sequence[str] = (),
+    label_sources: Sequence[str] = (),
+    channel_sources: Sequence[str] = (),
     flow_paths: Sequence[str] | None = None,
     flow_method: str | None = None,
     reader: ImageReader = DEFAULT_READER,
@@ -67,12 +67,12 @@ def discover_samples(
     ----------
     root : Path
         A folder or a zip file.
-    label_places : sequence of str
-        Sources of ground truth, as described in `lib.files.pairing.candidates`. They may be relative to `root`.
+    label_sources : sequence of str
+        Sources of ground truth, which may be relative to `root`; see `lib.files.pairing.candidates`.
         Without them, the ground truth is first searched next to the images. If some images have none there,
         the search continues in all of `root`, and next to `root` if that has a name such as `images`. Zip
         files are searched last.
-    channel_places : sequence of str
+    channel_sources : sequence of str
         Sources of extra channels; see `find_channels`.
     flow_paths, flow_method
         The sources of stored flow; see `FlowSettings`. Unless `flow_paths` is None, the user has stated that
@@ -98,15 +98,15 @@ def discover_samples(
         raise InputError(advise_extraction(root))
     folder, are_frames = root if root.is_dir() else unpack(root), flow_paths is not None
     try:
-        inputs = channel_places or flow_paths or ()
+        inputs = channel_sources or flow_paths or ()
         labels = _find_labeled_images(
-            folder, label_places, inputs, are_frames=are_frames, has_bands=bool(reader.bands)
+            folder, label_sources, inputs, are_frames=are_frames, has_bands=bool(reader.bands)
         )
         labels = _without_partial_keyframes(labels)
         splits = guess_splits([image.relative_to(folder).parent for image in labels])
         samples = [Sample(*pair, split) for pair, split in zip(labels.items(), splits, strict=True)]
-        samples = _add_channels(samples, channel_places)
-        _check_kind_of_labels(samples, reader, is_named=bool(label_places))
+        samples = _add_channels(samples, channel_sources)
+        _check_kind_of_labels(samples, reader, is_named=bool(label_sources))
     except InputError as error:
         if find_ground_truth(folder) is not None:
             raise InputError("this is the layout of BSDS500; give the folder as `bsds_root`") from error
@@ -123,12 +123,12 @@ def discover_samples(
     return folder, samples
 
 
-def _add_channels(samples: Sequence[Sample], places: Sequence[str]) -> list[Sample]:
+def _add_channels(samples: Sequence[Sample], sources: Sequence[str]) -> list[Sample]:
     """Give each sample its sources of extra channels."""
-    for source in filter(is_video, map(Path, places)):
+    for source in filter(is_video, map(Path, sources)):
         text = f"{source} is a video, which cannot be read in random order; save one file per frame"
         raise InputError(text, parameter="extra")
-    extras: list = find_channels([sample.image for sample in samples], places)
+    extras: list = find_channels([sample.image for sample in samples], sources)
     return [sample._replace(extra=extra.sources) for sample, extra in zip(samples, extras, strict=True)]
 
 
@@ -140,11 +140,11 @@ def _check_kind_of_labels(samples: Sequence[Sample], reader: ImageReader, *, is_
             read.append(read_annotated(sample, reader))
     if 2 * sum(is_edge_map(labels, image_rgb) for image_rgb, labels in read) > len(read):
         if not is_named:
-            advice = "give `label_places` with one label per region, or with these files to use them anyway"
+            advice = "give `label_sources` with one label per region, or with these files to use them anyway"
             raise InputError(f"{first.file} is a boundary map; {advice}")
         logger.warning("%s looks like a boundary map, but each region needs its own label", first.file)
     if read and not is_named and all(is_field_of_view(labels) for _, labels in read):
-        text = f"{first.file} looks like a field-of-view mask; give the ground truth with `label_places`"
+        text = f"{first.file} looks like a field-of-view mask; give the ground truth with `label_sources`"
         raise InputError(text)
 
 
@@ -201,7 +201,7 @@ def _resolve_source(source: str, root: Path) -> str:
 
 def _find_labeled_images(
     root: Path,
-    label_places: Sequence[str],
+    label_sources: Sequence[str],
     channel_sources: Sequence[str],
     *,
     are_frames: bool,
@@ -219,10 +219,10 @@ def _find_labeled_images(
     packed = [*filter(is_video, other_files), *stacks]
     channel_sources = [split_array_name(each)[0] for each in channel_sources]
     image_like = leave_out_channels(image_like, channel_sources, [root])
-    label_places = [_resolve_source(source, root) for source in label_places]
-    likely_images = leave_out_files(image_like, label_places, [root])
+    label_sources = [_resolve_source(source, root) for source in label_sources]
+    likely_images = leave_out_files(image_like, label_sources, [root])
     label_folders = find_label_folders(
-        root, image_like, annotation_files, expects_images=are_frames or bool(label_places)
+        root, image_like, annotation_files, expects_images=are_frames or bool(label_sources)
     )
     likely_images = [file for file in likely_images if dirname(file) not in label_folders]
     frames = _find_frames_named_like_masks(likely_images, image_like) if are_frames else set()
@@ -230,15 +230,15 @@ def _find_labeled_images(
     found: Labelled = {}
     # The second pass finds images in a folder whose name suggests labels, such as `labelled`.
     for scope in (likely_images, image_like):
-        if found or (images and label_places):
+        if found or (images and label_sources):
             break
         maps = find_label_maps(scope, annotation_files).keys() - frames
         for sequence in find_videos(scope) if are_frames and maps else ():
             if sequence.is_numbered and not maps.isdisjoint(sequence.frames):  # A mask may lack its frame.
                 maps.update(sequence.frames)
         images = [file for file in scope if not (file in maps or read_mark(file))] or images
-        if images and label_places:
-            found = find_labels(images, label_places, is_truth=True, are_frames=are_frames)
+        if images and label_sources:
+            found = find_labels(images, label_sources, is_truth=True, are_frames=are_frames)
         elif images:
             found = find_labels_near(
                 images,
@@ -261,10 +261,10 @@ def _find_labeled_images(
     if len(found) < len(images):
         files = [*image_like, *annotation_files, *leave_out_channels(other_files, channel_sources, [root])]
         advice = advise_extraction(packed[0]) if packed else ANNOTATE_FRAMES
-        _report_lacking(images, found, files, label_places, advice if are_frames else "")
+        _report_lacking(images, found, files, label_sources, advice if are_frames else "")
     if stacks:
         logger.warning("skipped %s: %s", count_text(len(stacks), "TIFF stack"), advise_extraction(stacks[0]))
-    reject_copies(found, label_places)
+    reject_copies(found, label_sources)
     return found
 
 
@@ -279,7 +279,7 @@ def _without_partial_keyframes(found: Labelled) -> Labelled:
     if partial:
         text = (
             f"partial keyframes such as {next(iter(partial.values()))} lack objects of their frames; give "
-            "the folder masks of that annotation as `label_places`"
+            "the folder masks of that annotation as `label_sources`"
         )
         if len(partial) == len(found):
             raise InputError(text)
@@ -333,7 +333,7 @@ def _report_lacking(
     images: Sequence[Path],
     found: Labelled,
     files: Sequence[Path],
-    label_places: Sequence[str],
+    label_sources: Sequence[str],
     advice_for_videos: str,
 ) -> None:
     """Warn of the images without ground truth, or raise `InputError` if no image has any.
@@ -346,20 +346,20 @@ def _report_lacking(
     for file in files:
         if file.suffix.lower() in DRAWN_SUFFIXES and (file.stem in stems or not found):
             read_annotations(file)  # This raises an error if the file is damaged.
-    problems = describe_unreadable(images, lacking, files, label_places)
+    problems = describe_unreadable(images, lacking, files, label_sources)
     if problems and not found:
         raise InputError(f"the ground truth cannot be used: {next(iter(problems.values()))}")
     if not found:
         beside = f"{NAME}_mask.png" if images[0].suffix.lower() == ".png" else f"{NAME}.png"
-        expected = label_places or [beside, f"{NAME}.json", f"masks/{NAME}.png"]
+        expected = label_sources or [beside, f"{NAME}.json", f"masks/{NAME}.png"]
         text = describe_lacking(images, (), expected, "labels")
-        text += "" if label_places else "; or give their location with `label_places`"
+        text += "" if label_sources else "; or give their location with `label_sources`"
         raise InputError(f"{text}; {advice_for_videos}" if advice_for_videos else text)
     if problems:
         text = "skipped %d images whose ground truth cannot be used: %s"
         logger.warning(text, len(problems), next(iter(problems.values())))
     if not advice_for_videos and (missing := [image for image in lacking if image not in problems]):
-        text = "skipped %d images without ground truth, such as %s; `label_places` can locate it"
+        text = "skipped %d images without ground truth, such as %s; `label_sources` can locate it"
         logger.warning(text, len(missing), missing[0])
 
 

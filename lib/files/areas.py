@@ -9,7 +9,7 @@ from PIL import Image
 
 from lib.files.calibration import read_calibration
 from lib.files.gdal import Georeference, is_geotiff
-from lib.files.images import read_place
+from lib.files.images import read_upright_georeference
 from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
@@ -52,18 +52,18 @@ def read_pixel_areas(
     `spacing` is the side of a pixel in micrometers. It overrides the physical area that the file states.
     """
     areas, crs = PixelAreas(), None
-    if has_place := is_geotiff(image):
+    if is_georeferenced := is_geotiff(image):
         from rasterio._err import CPLE_BaseError  # rasterio raises the errors of PROJ under this name only.
         from rasterio.crs import CRS
 
-        place = read_place(image)
-        crs = place.crs and CRS.from_wkt(place.crs)
+        georeference = read_upright_georeference(image)
+        crs = georeference.crs and CRS.from_wkt(georeference.crs)
         unit = "map units" if not crs else "degrees" if crs.is_geographic else "CRS units"
-        areas = PixelAreas(place.pixel_area, f"square {unit}")
+        areas = PixelAreas(georeference.pixel_area, f"square {unit}")
     if spacing is not None:
         column, side = ("area_um2", spacing) if spacing < _MIN_GROUND_SPACING else ("area_m2", spacing / 1e6)
         return areas._replace(column=column, physical=side**2)
-    if not has_place:
+    if not is_georeferenced:
         area = read_calibration(image) if image.is_file() else None
         return areas if area is None else areas._replace(column="area_um2", physical=area)
     if not crs:
@@ -71,22 +71,26 @@ def read_pixel_areas(
         log_once(logger, "no CRS", text, image)
         return areas
     try:
-        return areas._replace(column="area_m2", physical=_measure_ground(place, shape, corner))
+        return areas._replace(column="area_m2", physical=_measure_ground(georeference, shape, corner))
     except CPLE_BaseError:
         if not (crs.is_geographic or crs.is_projected):  # a local survey
-            return areas._replace(column="area_m2", physical=place.pixel_area * crs.units_factor[1] ** 2)
+            _, meters = crs.units_factor
+            return areas._replace(column="area_m2", physical=georeference.pixel_area * meters**2)
         text = "%s is not entirely on the Earth, so it gets no area_m2 without `pixel_spacing`"
         log_once(logger, "no ground", text, image)
         return areas
 
 
-def _measure_ground(place: Georeference, shape: tuple[int, ...], corner: tuple[int, int]) -> np.ndarray:
+def _measure_ground(
+    georeference: Georeference, shape: tuple[int, ...], corner: tuple[int, int]
+) -> np.ndarray:
     """Return the area of each pixel on the ellipsoid, (H, W) in square meters."""
     from rasterio.warp import transform
 
     rows, cols = (np.linspace(0, length, min(length, _N_SAMPLES) + 1) for length in shape)
-    x, y = place.place(np.dstack(np.meshgrid(cols, rows)).reshape(-1, 2) + corner).T
-    points = np.transpose(transform(place.crs, _GEOCENTRIC, x, y, np.zeros_like(x))).reshape(len(rows), -1, 3)
+    x, y = georeference.to_ground(np.dstack(np.meshgrid(cols, rows)).reshape(-1, 2) + corner).T
+    geocentric = transform(georeference.crs, _GEOCENTRIC, x, y, np.zeros_like(x))
+    points = np.transpose(geocentric).reshape(len(rows), -1, 3)
     diagonals = points[1:, 1:] - points[:-1, :-1], points[1:, :-1] - points[:-1, 1:]
     areas = np.linalg.norm(np.cross(*diagonals), axis=2) / (2 * rows[1] * cols[1])
     return np.asarray(

@@ -54,7 +54,7 @@ class Georeference(NamedTuple):
     transform: tuple[float, ...] = (1.0, 0.0, 0.0, 0.0, 1.0, 0.0)
 
     @property
-    def has_place(self) -> bool:
+    def is_georeferenced(self) -> bool:
         """False if coordinates are pixels."""
         return self != PIXELS
 
@@ -64,7 +64,7 @@ class Georeference(NamedTuple):
         a, b, _, d, e, _ = self.transform
         return abs(a * e - b * d)
 
-    def place(self, corners: np.ndarray) -> np.ndarray:
+    def to_ground(self, corners: np.ndarray) -> np.ndarray:
         """Return where corners of pixels (N, 2), column first, lie on the ground, (N, 2)."""
         matrix = np.reshape(self.transform, (2, 3))
         return corners @ matrix[:, :2].T + matrix[:, 2]
@@ -76,7 +76,7 @@ IN_QGIS = Georeference(None, (1.0, 0.0, 0.0, 0.0, -1.0, 0.0))  # which shows the
 
 def is_geotiff(path: Path) -> bool:
     """Return True if an image has a georeference, and rasterio is there to read it."""
-    return read_georeference(path).has_place
+    return read_georeference(path).is_georeferenced
 
 
 def read_by_gdal(
@@ -96,13 +96,13 @@ def read_by_gdal(
             log_once(logger, "missing codec", text, path)
         return None
     with file:
-        has_place = georeference_of(file).has_place
+        is_georeferenced = georeference_of(file).is_georeferenced
         flags = [{flag.name for flag in of_band} for of_band in file.mask_flag_enums]
         # Opacity alone is laid on white, as in other formats.
-        if not has_place and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
+        if not is_georeferenced and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
             return None
         stored = _read_all(file, window) if whole else read_colors(file, bands, window)
-        orientation = None if has_place else tags.valueof(ORIENTATION_TAG)
+        orientation = None if is_georeferenced else tags.valueof(ORIENTATION_TAG)
         return stored._replace(pixels=turn(stored.pixels, orientation))
 
 
@@ -132,9 +132,9 @@ def read_georeference(path: Path) -> Georeference:
         return PIXELS
 
 
-def check_same_place(image: Path, mask: Path) -> None:
-    """Raise `InputError` if an image and its mask, depth or labels have places that differ."""
-    if not all(read_georeference(path).has_place for path in (mask, image)):  # most masks have none
+def check_same_grid(image: Path, mask: Path) -> None:
+    """Raise `InputError` if an image and its mask, depth or labels are georeferenced to different grids."""
+    if not all(read_georeference(path).is_georeferenced for path in (mask, image)):  # most masks have none
         return
     from rasterio.warp import transform
 
@@ -156,7 +156,7 @@ def resample_to_image(image: Path, values: np.ndarray, file: Path) -> np.ndarray
     The edges of two such grids rarely coincide, so they may differ by less than one pixel of the file.
     Returns None if the grids differ by more, or if they need no resampling other than a resize.
     """
-    if not all(read_georeference(path).has_place for path in (file, image)):
+    if not all(read_georeference(path).is_georeferenced for path in (file, image)):
         return None
     from rasterio.transform import rowcol
     from rasterio.warp import transform

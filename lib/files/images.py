@@ -10,7 +10,7 @@ import numpy as np
 from PIL import ExifTags, Image
 
 from lib.files import jpeg2000, pillow, tiff
-from lib.files.gdal import IN_QGIS, Georeference, check_same_place, read_georeference
+from lib.files.gdal import IN_QGIS, Georeference, check_same_grid, read_georeference
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
 from lib.pipeline.preprocessing.contrast import measure_contrast
 from lib.pipeline.preprocessing.image import Array, own_copy, to_channels_last
@@ -139,7 +139,7 @@ def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
     Phones write depth and masks so beside an upright photo. Half turns show in no size; they are
     logged, once. Raises `InputError` if both files have a georeference, and these differ.
     """
-    check_same_place(image, file)
+    check_same_grid(image, file)
     (height, width), orientation = read_header(image) if image.is_file() else ((1, 1), None)
     if orientation in (5, 6, 7, 8) and (height - width) * (pixels.shape[0] - pixels.shape[1]) > 0:
         return turn(pixels, orientation)
@@ -151,7 +151,7 @@ def has_grid_of(file: Path, image: Path) -> bool:
     """Return True if a file can be read by the windows of an image; raise `InputError` if it is offset."""
     if not (tiff.has_windows(file) and read_image_shape(file) == read_image_shape(image)):
         return False
-    check_same_place(image, file)
+    check_same_grid(image, file)
     return True
 
 
@@ -176,20 +176,22 @@ def check_header(path: Path, shape: tuple[int, int] | None = None) -> None:
         stated = f"{path} states {size_text((height, width))} pixels"
         if n_pixels > _MAX_PIXELS_PER_BYTE * path.stat().st_size and path.suffix.lower() in _PLAIN_SUFFIXES:
             raise InputError(f"{stated}, but is too short to hold them")
-        if shape and n_pixels > 64 * shape[0] * shape[1] and not read_georeference(path).has_place:
+        if shape and n_pixels > 64 * shape[0] * shape[1] and not read_georeference(path).is_georeferenced:
             raise InputError(f"{stated}, but its image has {size_text(shape)}")
         check_memory(3 * n_pixels, f"{stated}, so it", "use a tiled TIFF file with `spixel_size`")
 
 
-def read_place(image: Path) -> Georeference:
+def read_upright_georeference(image: Path) -> Georeference:
     """Return where GIS software shows the upright pixels of an image, which it does not turn by EXIF."""
     (height, width), orientation = read_header(image) if image.is_file() else ((1, 1), None)
     corners = turn(np.array([[[0, 0], [width, 0]], [[0, height], [width, height]]]), orientation)
     steps = np.sign(corners[[0, 1], [1, 0]] - corners[0, 0])  # to the next column, and to the next row
     as_stored = np.vstack([np.column_stack([*steps, corners[0, 0]]), [0, 0, 1]])
-    place = read_georeference(image)
-    matrix = np.reshape((place if place.has_place else IN_QGIS).transform, (2, 3)) @ as_stored
-    return place._replace(transform=tuple(matrix.ravel().tolist()))
+    georeference = read_georeference(image)
+    matrix = (
+        np.reshape((georeference if georeference.is_georeferenced else IN_QGIS).transform, (2, 3)) @ as_stored
+    )
+    return georeference._replace(transform=tuple(matrix.ravel().tolist()))
 
 
 def is_image(path: Path) -> bool:

@@ -162,7 +162,7 @@ def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
     """Read the height and width in pixels of a TIFF file as it is stored, and how `read` turns it."""
     with TiffFile(path) as tiff:
         orientation = tiff.pages.first.tags.valueof(ORIENTATION_TAG)
-        if orientation not in (None, 1) and read_georeference(path).has_place:
+        if orientation not in (None, 1) and read_georeference(path).is_georeferenced:
             orientation = None
         return _shape_of(tiff), orientation
 

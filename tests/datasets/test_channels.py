@@ -283,10 +283,10 @@ def write_scenes(*templates):
     ]
 
 
-def suggested_files(images, place):
-    """Return the files that the first `extra` in the error about a place finds."""
+def suggested_files(images, source):
+    """Return the files that the first `extra` in the error about a source finds."""
     with pytest.raises(InputError) as error:
-        find_channels(images, [place])
+        find_channels(images, [source])
     suggestion = str(error.value).split("; ", 1)[1].split("`extra` ")[1]
     return [extra.files[0] for extra in find_channels(images, [shlex.split(suggestion)[0].rstrip(",")])]
 
@@ -324,8 +324,8 @@ def test_other_files_of_scenes_among_the_images(tmp_path, monkeypatch):
 def test_dataset_with_one_folder_per_scene(tmp_path, monkeypatch, ending):
     monkeypatch.chdir(tmp_path)
     images, depths, _, labels = write_scenes(*SCENE_LAYOUTS["SUN RGB-D"], "{scene}/parts/{idx}.png")
-    channels = {"places": [f"sun/**/depth{ending}"]}
-    dataset = FolderDataset(Path("sun"), label_places=[f"sun/**/parts{ending}"], channels=channels)
+    channels = {"sources": [f"sun/**/depth{ending}"]}
+    dataset = FolderDataset(Path("sun"), label_sources=[f"sun/**/parts{ending}"], channels=channels)
     assert dataset.image_files == images
     assert [extra.files[0] for extra in dataset.extras] == depths
     assert [files[0] for files in dataset.label_files] == labels
@@ -384,7 +384,7 @@ def test_channels_of_a_folder_of_frames(tmp_path, caplog):
         write(tmp_path / f"stamps/17.{idx:02}5.png", RAMP)
     for idx in range(12):
         write(tmp_path / f"depth/{idx}.png", RAMP)
-    places = [str(tmp_path / "depth"), str(tmp_path / "stamps")]
-    extras = find_frame_channels(tmp_path / "rgb", 2, places, every=2)
+    sources = [str(tmp_path / "depth"), str(tmp_path / "stamps")]
+    extras = find_frame_channels(tmp_path / "rgb", 2, sources, every=2)
     assert [[file.stem for file in extra.files] for extra in extras] == [["2", "17.025"], ["10", "17.105"]]
     assert caplog.text.count("matched in order") == 1

@@ -50,7 +50,7 @@ def test_field_of_view_is_ground_truth_only_if_it_is_named(tmp_path):
     disk = np.hypot(ROWS - 30, COLS - 46) < 38
     with pytest.raises(InputError, match=r"a\.png looks like a field-of-view mask"):
         FolderDataset(write_dataset(tmp_path, IMAGE, disk))
-    (image,) = FolderDataset(tmp_path, label_places=["masks"])
+    (image,) = FolderDataset(tmp_path, label_sources=["masks"])
     np.testing.assert_array_equal(image.annotations[0], disk)
 
 

@@ -160,8 +160,8 @@ def test_channels_and_entries_of_annotation_files_are_found_again(is_zipped):
     shapes = [{"image_id": idx, "segmentation": [[0, 0, 9 * idx, 0, 0, 20]]} for idx in (1, 2, 3)]
     Path("data/coco.json").write_text(json.dumps({"images": images, "annotations": shapes}))
     root = Path(shutil.make_archive("data", "zip", "data") if is_zipped else "data")
-    dataset = FolderDataset(root, channels={"places": ["depth", "stack.npz:heat"]})
-    assert_equal(dataset, reopen(dataset, channels={"places": []}))
+    dataset = FolderDataset(root, channels={"sources": ["depth", "stack.npz:heat"]})
+    assert_equal(dataset, reopen(dataset, channels={"sources": []}))
 
 
 @pytest.mark.parametrize("kind", ["estimated", "files", "HDF5", "every third frame"])

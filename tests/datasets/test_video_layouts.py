@@ -310,7 +310,7 @@ def test_the_layout_of_the_cell_tracking_challenge():
         open_videos()
     _, advised = shlex.split(str(caught.value).partition("choose: ")[2].partition(", or ")[0])
     for source in (advised, "data/*_GT/SEG"):
-        assert open_videos(label_places=[source]).image_names == ["01/t001", "02/t001"]
+        assert open_videos(label_sources=[source]).image_names == ["01/t001", "02/t001"]
 
 
 @pytest.mark.parametrize("frame", ["face_mask/{}.png", "images/mask/{}.png", "images/bay/mask_{}.png"])

@@ -10,7 +10,7 @@ from PIL import Image
 from helpers import write_geotiff
 from lib.datasets.channels import ChannelFiles
 from lib.files import gdal
-from lib.files.gdal import PIXELS, Georeference, check_same_place, is_geotiff, read_georeference
+from lib.files.gdal import PIXELS, Georeference, check_same_grid, is_geotiff, read_georeference
 from lib.files.geotiff import to_label_geotiff
 from lib.files.images import ImageReader, read_image_shape, read_mask
 from lib.files.values import read_bands, read_values
@@ -50,7 +50,7 @@ def test_bands_and_place(path):
     assert rasterio.CRS.from_wkt(georeference.crs) == rasterio.CRS.from_epsg(2056)
     corners = np.array([[0, 0], [31, 20], [3, 7]])
     x, y = rasterio.transform.xy(TURNED, corners[:, 1], corners[:, 0], offset="ul")
-    np.testing.assert_allclose(georeference.place(corners), np.stack([x, y], axis=1))
+    np.testing.assert_allclose(georeference.to_ground(corners), np.stack([x, y], axis=1))
     assert georeference.pixel_area == pytest.approx(100)
     numbers, bands = zip(*read_bands(path).items(), strict=True)
     assert numbers == tuple(range(1, 101))
@@ -132,12 +132,12 @@ def test_a_mask_inside_a_file(path):
     assert read_georeference(path) == PIXELS
 
 
-@pytest.mark.parametrize("has_place", [False, True])
-def test_only_images_without_a_place_are_turned(path, has_place):
+@pytest.mark.parametrize("is_georeferenced", [False, True])
+def test_only_images_without_a_georeference_are_turned(path, is_georeferenced):
     tags = [(274, "H", 1, 6, True), (42113, "s", 0, "7", True)]  # orientation and nodata
-    place = [(33550, "d", 3, (10, 10, 0), True), (33922, "d", 6, (0, 0, 0, 500_000, 4_600_000, 0), True)]
-    tifffile.imwrite(path, make_bands(1, np.uint8)[..., 0], extratags=tags + place * has_place)
-    upright = SHAPE if has_place else SHAPE[::-1]
+    geo_tags = [(33550, "d", 3, (10, 10, 0), True), (33922, "d", 6, (0, 0, 0, 500_000, 4_600_000, 0), True)]
+    tifffile.imwrite(path, make_bands(1, np.uint8)[..., 0], extratags=tags + geo_tags * is_georeferenced)
+    upright = SHAPE if is_georeferenced else SHAPE[::-1]
     assert ImageReader().read(path).shape == read_image_shape(path) == upright
     assert read_mask(path).shape == read_values(path).shape[:2] == upright
 
@@ -212,18 +212,18 @@ def test_the_mask_of_an_image(tmp_path):
     inside[3:9], inside[12:] = 1, -9999
     write_geotiff(mask, inside, nodata=-9999)
     np.testing.assert_array_equal(read_mask(mask), inside[..., 0] == 1)
-    check_same_place(image, mask)  # a mask without a place has that of its image
+    check_same_grid(image, mask)  # a mask without a georeference has that of its image
     write_geotiff(mask, inside, **{**UTM, "crs": "EPSG:32632"})
     with pytest.raises(InputError, match=r"m\.tif is offset from .*a\.tif by 50050\.3 pixels; warp"):
-        check_same_place(image, mask)
+        check_same_grid(image, mask)
     write_geotiff(mask, inside, **{**UTM, "transform": UTM["transform"] @ rasterio.Affine.translation(3, 0)})
     with pytest.raises(InputError, match=r"m\.tif is offset from .*a\.tif by 3\.0 pixels"):
-        check_same_place(image, mask)
+        check_same_grid(image, mask)
     # Older files describe a CRS by parameters, with the shift of its datum.
     old = "+proj=tmerc +lon_0=12 +x_0=4500000 +ellps=bessel +towgs84=598.1,73.7,418.2,0.202,0.045,-2.455,6.7"
     for file, crs in ((image, old), (mask, "EPSG:31468")):
         write_geotiff(file, inside, **{**UTM, "crs": crs})
-    check_same_place(image, mask)
+    check_same_grid(image, mask)
 
 
 def test_a_coarser_surface_model_is_resampled_to_its_image(tmp_path):

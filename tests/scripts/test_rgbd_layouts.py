@@ -116,7 +116,7 @@ def test_training_and_evaluation_use_the_same_pairs(layout, root, source):
     frames, lacking = write_layout(layout)
     for frame in frames:
         save(f"{root}/masks/{frame.stem}.png", np.uint8(DEPTHS[2] > 1000))
-    dataset = FolderDataset(Path(root), channels={"places": [source]})
+    dataset = FolderDataset(Path(root), channels={"sources": [source]})
     assert dataset.image_files == frames
     for idx in range(len(frames)):
         np.testing.assert_array_equal(dataset[idx].extra[..., 0], np.nan if idx in lacking else DEPTHS[idx])

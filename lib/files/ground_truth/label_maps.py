@@ -135,7 +135,7 @@ def read_label_map(file: Path, size: tuple[int, int] | None = None, *, is_named:
             and len(np.unique(labels)) > _MAX_COLORS
         ):
             if not is_named:
-                advice = "save it in grayscale, or select it with `label_places`"
+                advice = "save it in grayscale, or select it with `label_sources`"
                 raise InputError(f"has too many colors for a label map; {advice}")
             log_once(logger, "colors", "%s has very many colors, and each becomes a segment", file)
         is_empty = np.ma.getmaskarray(stored.pixels).all(axis=2)

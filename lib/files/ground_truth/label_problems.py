@@ -13,7 +13,7 @@ from lib.files.ground_truth.annotation_files import DRAWN_SUFFIXES
 from lib.files.ground_truth.label_maps import is_pickled
 from lib.files.ground_truth.labels import GEOJSON, PICKLED, Labelled, is_unedited_output, read_files
 from lib.files.images import is_image
-from lib.files.pairing.candidates import claim_files, folder_of, list_files
+from lib.files.pairing.candidates import folder_of, list_files, to_candidates
 from lib.files.pairing.kinds import LABEL_WORD
 from lib.files.pairing.listing import NAME, list_visible
 from lib.files.pairing.rule import pair_files
@@ -39,21 +39,23 @@ def describe_unreadable(
     images lack ground truth, a file such as RoiSet.zip counts too, although its name matches no image.
     """
     if sources:
-        claims = [
-            claim for source in sources for claim in claim_files(images, source, list_files(images, source))
+        candidates = [
+            candidate
+            for source in sources
+            for candidate in to_candidates(images, source, list_files(images, source))
         ]
     else:
-        claims = claim_files(images, "", files)
-    claims = [claim for claim in claims if not _is_image_or_sidecar(claim.file)]
-    paired = pair_files(images, claims)
+        candidates = to_candidates(images, "", files)
+    candidates = [candidate for candidate in candidates if not _is_image_or_sidecar(candidate.file)]
+    paired = pair_files(images, candidates)
     shared = []
     if len(lacking) == len(images):
-        shared = [claim for claim in claims if _suggests_labels(claim.file)]
+        shared = [candidate for candidate in candidates if _suggests_labels(candidate.file)]
     is_unreadable, problems = cache(_is_unreadable), {}
     for image in lacking:
-        for claim in paired[image].claims if image in paired else shared:
-            if is_unreadable(claim.file):
-                problems[image] = f"{claim.file} {_find_reason(claim.file, is_named=bool(sources))}"
+        for candidate in paired[image].candidates if image in paired else shared:
+            if is_unreadable(candidate.file):
+                problems[image] = f"{candidate.file} {_find_reason(candidate.file, is_named=bool(sources))}"
                 break
     return problems
 
@@ -86,9 +88,9 @@ def _find_reason(file: Path, *, is_named: bool) -> str:
     if suffix == ".npy":
         return f"{PICKLED}; save the masks as PNG or TIFF"
     if suffix in VECTOR_SUFFIXES and not is_named and suffix != GEOJSON:
-        return f"is read only if `label_places` selects it, by its path or as '{NAME}{file.suffix}'"
+        return f"is read only if `label_sources` selects it, by its path or as '{NAME}{file.suffix}'"
     if suffix in VECTOR_SUFFIXES:
-        return "has no polygon inside an image of that name; `label_places` can assign it to other images"
+        return "has no polygon inside an image of that name; `label_sources` can assign it to other images"
     if suffix in (".zip", *DRAWN_SUFFIXES):
         return "has no outlines or masks of the image in a supported format; see docs/training.md"
     return "has an unsupported format; export label maps as PNG or TIFF, or see docs/training.md"
@@ -119,7 +121,7 @@ def reject_copies(labels: Labelled, sources: Sequence[str]) -> None:
                 paths = " and ".join(map(_shown_path, copies))
                 raise InputError(
                     f"the ground truth exists twice, as {paths}; delete the outdated one, or select the "
-                    "other with `label_places`"
+                    "other with `label_sources`"
                 )
 
 

@@ -25,7 +25,7 @@ from lib.files.ground_truth.annotation_files import (
     read_annotations,
 )
 from lib.files.ground_truth.assignment import (
-    LABEL_PLACES,
+    LABEL_SOURCES,
     assign_constraints,
     assign_keyframes,
     assign_truth,
@@ -46,10 +46,10 @@ from lib.files.pairing.candidates import (
     NUMBER,
     UNPACKED,
     CandidateFile,
-    claim_files,
     folder_of,
     is_pattern,
     list_files,
+    to_candidates,
 )
 from lib.files.pairing.kinds import LABEL_WORD, without_kinds
 from lib.files.pairing.listing import NAME, list_below
@@ -73,11 +73,11 @@ _OUTLINES_START = re.compile(
 
 def find_labels(
     images: Collection[Path],
-    places: Iterable[str],
+    sources: Iterable[str],
     *,
     is_truth: bool = False,
     are_frames: bool = False,
-    parameter: str = LABEL_PLACES,
+    parameter: str = LABEL_SOURCES,
 ) -> Labelled:
     """Return the labels of each image that has some in the given sources; see `lib.files.pairing.rule`.
 
@@ -88,13 +88,13 @@ def find_labels(
     Raises `InputError` if a source does not exist or cannot be read, if its numbers are shifted, or if
     several of its files match one image. The message then lists the value of `parameter` for each file.
     """
-    claims = _list_claims(images, places, is_truth=is_truth, parameter=parameter)
+    candidates = _list_candidates(images, sources, is_truth=is_truth, parameter=parameter)
     assign = assign_truth if is_truth else assign_constraints
-    return assign(images, claims, are_frames=are_frames, parameter=parameter)
+    return assign(images, candidates, are_frames=are_frames, parameter=parameter)
 
 
 def find_keyframe_labels(
-    frames: Collection[Path], places: Iterable[str], corrections: Collection[Path] | None
+    frames: Collection[Path], sources: Iterable[str], corrections: Collection[Path] | None
 ) -> Labelled:
     """Return the annotations of the frames of a video, to which corrected outputs may have been added.
 
@@ -106,27 +106,29 @@ def find_keyframe_labels(
     skipped = {file.resolve() for file in corrections or ()}
     forms = {re.sub(r"\d+", "0", f"{frame.stem}.png") for frame in frames}
     outputs, others = [], []
-    for claim in _list_claims(frames, places, is_truth=True, parameter=LABEL_PLACES):
-        if claim.file.resolve() in skipped:
+    for candidate in _list_candidates(frames, sources, is_truth=True, parameter=LABEL_SOURCES):
+        if candidate.file.resolve() in skipped:
             continue
-        if re.sub(r"\d+", "0", claim.file.name) in forms and Path(claim.source) in (
-            claim.file,
-            claim.file.parent,
+        if re.sub(r"\d+", "0", candidate.file.name) in forms and Path(candidate.source) in (
+            candidate.file,
+            candidate.file.parent,
         ):
-            outputs.append(replace(claim, content=replace(claim.content, is_like_output=True)))
+            outputs.append(replace(candidate, content=replace(candidate.content, is_like_output=True)))
         else:
-            others.append(claim)
-    folders = {claim.file.parent for claim in outputs}
+            others.append(candidate)
+    folders = {candidate.file.parent for candidate in outputs}
     previews = [
         each
         for each in others
         if isinstance(each.content, LabelMapFile) and each.file.parent in folders and _is_preview(each.file)
     ]
     if pair_files(frames, previews).keys() <= pair_files(frames, outputs).keys():  # The masks displace them.
-        outputs, others = outputs + previews, [claim for claim in others if claim not in previews]
+        outputs, others = outputs + previews, [candidate for candidate in others if candidate not in previews]
     found: Labelled = defaultdict(list)
-    for claims in (others, outputs):
-        for frame, labels in assign_keyframes(frames, claims, keeps_listed=corrections is not None).items():
+    for candidates in (others, outputs):
+        for frame, labels in assign_keyframes(
+            frames, candidates, keeps_listed=corrections is not None
+        ).items():
             found[frame] += labels
     return dict(found)
 
@@ -139,31 +141,31 @@ def _is_preview(file: Path) -> bool:
         return file.suffix.lower() in (*LOSSY_SUFFIXES, ".webp")
 
 
-def _list_claims(
-    images: Collection[Path], places: Iterable[str], *, is_truth: bool, parameter: str
+def _list_candidates(
+    images: Collection[Path], sources: Iterable[str], *, is_truth: bool, parameter: str
 ) -> list[CandidateFile]:
-    claims: list[CandidateFile] = []
-    for place in places:
-        path = Path(place.removesuffix(f"/{NAME}"))
+    candidates: list[CandidateFile] = []
+    for source in sources:
+        path = Path(source.removesuffix(f"/{NAME}"))
         if is_pattern(str(path)):
-            for claim in claim_files(images, place, list_files(images, place)):
-                labels = read_files([claim.file], is_truth=is_truth, strict=len(images) == 1)
-                claims += [replace(claim, content=label) for label in labels]
+            for candidate in to_candidates(images, source, list_files(images, source)):
+                labels = read_files([candidate.file], is_truth=is_truth, strict=len(images) == 1)
+                candidates += [replace(candidate, content=label) for label in labels]
         elif path.is_file() and not _is_supported(path):
             formats = ", ".join((*DRAWN_SUFFIXES, *VECTOR_SUFFIXES))
-            text = f"{place}: this file format is not supported; give a label image, .npy, .zip, {formats}"
+            text = f"{source}: this file format is not supported; give a label image, .npy, .zip, {formats}"
             raise InputError(text, parameter=parameter)
         elif path.exists():
             labels = read_files([path], is_truth=is_truth, strict=True)
-            claims += _make_claims(labels, images, place=place, is_file=path.is_file())
+            candidates += _make_candidates(labels, images, source=source, is_file=path.is_file())
         else:
-            text = f"{place}: {missing_path(place, 'file or folder of labels')}"
+            text = f"{source}: {missing_path(source, 'file or folder of labels')}"
             raise InputError(text, parameter=parameter)
     return [
         replace(each, content=replace(each.content, is_named=is_truth))
         if isinstance(each.content, LabelMapFile)
         else each
-        for each in claims
+        for each in candidates
     ]
 
 
@@ -182,17 +184,17 @@ def find_labels_near(images: Collection[Path], files: Iterable[Path], *, are_fra
             polygons.append(file)
         elif file not in known:
             parts[2 if file.suffix.lower() == ".zip" else dirname(file) not in folders].append(file)
-    claims: list[CandidateFile] = []
+    candidates: list[CandidateFile] = []
     for part, n_enough in zip(parts, (len(images), 1, 1), strict=True):
-        claims += _make_claims(read_files(part, is_truth=True), images)
-        paired = pair_files(images, list(filter(has_content, claims)))
+        candidates += _make_candidates(read_files(part, is_truth=True), images)
+        paired = pair_files(images, list(filter(has_content, candidates)))
         if len(paired) >= n_enough:
             break
     vector_files = [VectorFile(file) for file in polygons if not is_unedited_output(file)]
-    for image, match in pair_files(images, _make_claims(vector_files, images)).items():
+    for image, match in pair_files(images, _make_candidates(vector_files, images)).items():
         if image not in paired:
-            claims += match.claims
-    return assign_truth(images, claims, are_frames=are_frames)
+            candidates += match.candidates
+    return assign_truth(images, candidates, are_frames=are_frames)
 
 
 def find_label_maps(
@@ -225,16 +227,16 @@ def find_label_maps(
         elif suffix not in LOSSY_SUFFIXES and path not in labelled and LABEL_WORD.search(path.name):
             named.append(file)
     images = set(image_like) - maps.keys() - set(named)
-    claims = _make_claims([*map(LabelMapFile, [*maps, *named])], images)
+    candidates = _make_candidates([*map(LabelMapFile, [*maps, *named])], images)
     # The number of gt0001.png is enough to find its frame, but face_mask_0001.png may be a frame itself.
-    for image, (own, rule) in pair_files(images, claims).items():
-        files = [claim.file for claim in own]
+    for image, (own, rule) in pair_files(images, candidates).items():
+        files = [candidate.file for candidate in own]
         maps |= {file: image for file in files if rule is Rule.NAME or without_kinds(file.stem).isdecimal()}
     return maps
 
 
-def _make_claims(
-    labels: Collection[Label], images: Collection[Path], *, place: str = "", is_file: bool = False
+def _make_candidates(
+    labels: Collection[Label], images: Collection[Path], *, source: str = "", is_file: bool = False
 ) -> list[CandidateFile]:
     """Return a `CandidateFile` for each label, with the paths from which `pair_files` finds its image.
 
@@ -242,7 +244,7 @@ def _make_claims(
     belongs to the only image, whatever its name. A single vector file belongs to all GeoTIFF images.
     """
     known = {abspath(image) for image in images}
-    claims = []
+    candidates = []
     for label in labels:
         named_images = [*label.images] if isinstance(label, DrawnImage) else []
         # The images that train.json names are searched in a folder `train`.
@@ -255,11 +257,14 @@ def _make_claims(
             owners = [image for image in images if len(images) == 1 or (is_vector and is_geotiff(image))]
             if owners:
                 return [
-                    CandidateFile(label.file, place, [_path_without_suffix(image)], label) for image in owners
+                    CandidateFile(label.file, source, [_path_without_suffix(image)], label)
+                    for image in owners
                 ]
         if abspath(label.file) not in known:
-            claims.append(CandidateFile(label.file, place, [*map(_path_without_suffix, named_images)], label))
-    return claims
+            candidates.append(
+                CandidateFile(label.file, source, [*map(_path_without_suffix, named_images)], label)
+            )
+    return candidates
 
 
 def _path_without_suffix(file: Path) -> str:

@@ -16,7 +16,7 @@ import shapely
 
 from lib.files.gdal import HOW_TO_INSTALL, IN_QGIS, PIXELS, Georeference, import_rasterio, read_georeference
 from lib.files.ground_truth.stored_labels import Shape, StoredLabels
-from lib.files.images import read_image_shape, read_place
+from lib.files.images import read_image_shape, read_upright_georeference
 from lib.files.reading import named_errors
 from lib.files.text import read_json
 from lib.runtime.errors import InputError, need
@@ -47,7 +47,7 @@ class VectorFile:
     def read_layer(self, image: Path | None) -> Layer:
         """Read the features, in the coordinate system of an image."""
         import_rasterio()
-        crs = (IN_QGIS if image is None else read_place(image)).crs
+        crs = (IN_QGIS if image is None else read_upright_georeference(image)).crs
         with named_errors(self.file, self.kind):
             return _read_layer(self.file, self.file.stat().st_mtime_ns, crs)
 
@@ -56,8 +56,8 @@ class VectorFile:
         rasterio = import_rasterio()
         from rasterio.features import rasterize
 
-        georeference = IN_QGIS if image is None else read_place(image)
-        is_georeferenced = image is not None and read_georeference(image).has_place
+        georeference = IN_QGIS if image is None else read_upright_georeference(image)
+        is_georeferenced = image is not None and read_georeference(image).is_georeferenced
         labels, layer = np.zeros(size, np.int32), self.read_layer(image)
         with named_errors(self.file, self.kind):
             for each in [georeference, PIXELS] if is_georeferenced else [PIXELS, georeference]:
@@ -73,7 +73,7 @@ class VectorFile:
     def misses(self, image: Path) -> bool:
         """Return True if the file has polygons, and all of them lie outside an image."""
         tree, size = self.read_layer(image).tree, read_image_shape(image)
-        footprints = [_footprint(each, size) for each in (read_place(image), PIXELS)]
+        footprints = [_footprint(each, size) for each in (read_upright_georeference(image), PIXELS)]
         return len(tree) > 0 and not tree.query(footprints, predicate="intersects").size
 
 
@@ -94,7 +94,7 @@ def reject_misplaced(labels: Mapping[Path, Sequence[Any]]) -> None:
 
 def _footprint(georeference: Georeference, size: tuple[int, int]) -> shapely.Polygon:
     """Return the bounding box of an image (H, W) in the coordinates of a georeference."""
-    corners = georeference.place(np.array([[0, 0], [0, size[0]], [size[1], 0], size[::-1]]))
+    corners = georeference.to_ground(np.array([[0, 0], [0, size[0]], [size[1], 0], size[::-1]]))
     return shapely.box(*corners.min(axis=0), *corners.max(axis=0))
 
 

@@ -1,7 +1,7 @@
 """List the files in the sources that the user names, for `lib.files.pairing.rule`, and suggest sources.
 
 A source is a folder or zip file that holds the files, or one file, or a path in which `{name}` stands for the
-name of the photo: `masks/{name}_mask.png`. Without a folder, `{name}_mask.png` is beside the photos. For
+name of the image: `masks/{name}_mask.png`. Without a folder, `{name}_mask.png` lies next to the images. For
 datasets with one folder per scene, `*` in a path matches any name, and `**` any folders: `scenes/**/depth`.
 """
 
@@ -56,9 +56,9 @@ class CandidateFile:
         return bool(self.source) and basename(folder) in (*names, splitext(names[-1])[0])
 
 
-def is_pattern(place: str) -> bool:
+def is_pattern(source: str) -> bool:
     """Return True if a path contains `{name}` or a wildcard."""
-    return NAME in place or "*" in place
+    return NAME in source or "*" in source
 
 
 def fixed_folder(pattern: str) -> str:
@@ -78,18 +78,18 @@ def for_all_scenes(path: str, photo: Path, photos: Collection[Path]) -> str:
 
 
 def describe_lacking(
-    photos: Collection[Path], found: Collection[Path], places: Iterable[str], kind: str
+    photos: Collection[Path], found: Collection[Path], sources: Iterable[str], kind: str
 ) -> str:
-    """Say how many photos have no file in some places, and which files were looked for."""
+    """Say how many photos have no file in some sources, and which files were looked for."""
     photo, *others = (photo for photo in photos if photo not in found)
     expected = []
-    for place in places:
-        if is_pattern(place):
-            expected.append(place.replace(NAME, photo.stem))
-        elif Path(place).is_dir():
-            expected += [f"{join(place, photo.stem)}.png", join(place, photo.stem, "*.png")]
+    for source in sources:
+        if is_pattern(source):
+            expected.append(source.replace(NAME, photo.stem))
+        elif Path(source).is_dir():
+            expected += [f"{join(source, photo.stem)}.png", join(source, photo.stem, "*.png")]
         else:
-            expected.append(f"an entry for {photo.name} in {place}")
+            expected.append(f"an entry for {photo.name} in {source}")
     text = f"{len(others) + 1} of {len(photos)} images have no {kind}, such as {photo}"
     return f"{text}; expected {' or '.join(expected)}"
 
@@ -101,7 +101,7 @@ def ask_to_choose(
     whole = normalize("NFC", photo.stem)
     short = sorted((short for short, name in _short_names(photos).items() if name == whole), key=len)
 
-    def place_of(file: Path) -> str:
+    def to_pattern(file: Path) -> str:
         """Return the path of a file with `{name}` for the photo, from the folders on that differ."""
         stem = normalize("NFC", NUMBER.sub("", file.stem))
         found = (re.search(rf"(?<!\d){re.escape(name)}(?!\d)", stem) for name in short[::-1] if name)
@@ -124,7 +124,7 @@ def ask_to_choose(
         below, rest_of_cwd = without_shared_start(abspath(path), os.getcwd())
         return path if rest_of_cwd else str(Path(*below))
 
-    texts = [f"`{parameter}` {shlex.join(dict.fromkeys(map(place_of, files)))}" for files in choices]
+    texts = [f"`{parameter}` {shlex.join(dict.fromkeys(map(to_pattern, files)))}" for files in choices]
     return InputError(f"several files match {photo.name}; choose: {', or '.join(texts)}")
 
 
@@ -151,20 +151,22 @@ def _short_names(photos: Collection[Path]) -> dict[str, str]:
     return found | {name: name for name in names}
 
 
-def leave_out_files(pictures: Iterable[Path], places: Iterable[str], roots: Collection[Path]) -> list[Path]:
-    """Leave out pictures that places have for others, in folders below `roots` or by a path with `{name}`."""
+def leave_out_files(pictures: Iterable[Path], sources: Iterable[str], roots: Collection[Path]) -> list[Path]:
+    """Skip the files that belong to sources, in folders below `roots` or by a path with `{name}`."""
     pictures = list(pictures)
     real = cache(lambda folder: Path(os.path.realpath(folder)))  # without links
-    for place in places:
-        start = fixed_folder(place) if is_pattern(place) else place
-        if "*" in place and NAME not in place:
-            pattern = _pattern_of(place)
+    for source in sources:
+        start = fixed_folder(source) if is_pattern(source) else source
+        if "*" in source and NAME not in source:
+            pattern = _pattern_of(source)
             pictures = [file for file in pictures if not pattern.fullmatch(abspath(file))]
-        elif start and not any(real(root).is_relative_to(real(start)) for root in roots) and "*" not in place:
+        elif (
+            start and not any(real(root).is_relative_to(real(start)) for root in roots) and "*" not in source
+        ):
             inside = {each for each in {*map(dirname, pictures)} if real(each).is_relative_to(real(start))}
             pictures = [file for file in pictures if dirname(file) not in inside]
-        elif NAME in place and Path(place).name != NAME:
-            pattern = _pattern_of(place)
+        elif NAME in source and Path(source).name != NAME:
+            pattern = _pattern_of(source)
             names = {file: match["name"] for file in pictures if (match := pattern.fullmatch(abspath(file)))}
             photos = {file.stem for file in pictures if file not in names}
             pictures = [file for file in pictures if basename(names.get(file, "")) not in photos]
@@ -191,46 +193,48 @@ def leave_out_channels(images: Iterable[Path], sources: Iterable[str], roots: Co
     return [file for file in images if file in kept]
 
 
-def list_files(photos: Collection[Path], place: str) -> list[Path]:
+def list_files(photos: Collection[Path], source: str) -> list[Path]:
     """List the files of a folder or pattern other than the images themselves; `{name}` matches any name."""
     known = {abspath(photo) for photo in photos}
-    if NAME not in place or Path(place).name == NAME:
+    if NAME not in source or Path(source).name == NAME:
         known |= {f"{splitext(path)[0]}.png" for path in known if splitext(path)[1]}  # adjacent label maps
-    if not is_pattern(place):
-        return [file for file in list_below(Path(place)) if abspath(file) not in known]
-    pattern, folders = _pattern_of(place), [Path(fixed_folder(place))]
-    if NAME in place and not fixed_folder(place) and not dirname(place.partition(NAME)[0]):
+    if not is_pattern(source):
+        return [file for file in list_below(Path(source)) if abspath(file) not in known]
+    pattern, folders = _pattern_of(source), [Path(fixed_folder(source))]
+    if NAME in source and not fixed_folder(source) and not dirname(source.partition(NAME)[0]):
         parents = {photo.parent for photo in photos}
         folders = [each for each in parents if parents.isdisjoint(each.parents)]
     files = chain.from_iterable(map(list_below, folders))
     return [file for file in files if abspath(file) not in known and pattern.fullmatch(abspath(file))]
 
 
-def claim_files(images: Collection[Path], place: str, files: Collection[Path]) -> list[CandidateFile]:
-    """Return a claim for each of the files of `list_files` that may belong to an image."""
-    if not is_pattern(place):
-        return [CandidateFile(file, place) for file in files]
-    if NAME not in place:
-        return list(_claim_in_scenes(files, images, place))
-    pattern, names = _pattern_of(place), _short_names([*images, *list_other_images(images, files)])
+def to_candidates(images: Collection[Path], source: str, files: Collection[Path]) -> list[CandidateFile]:
+    """Return a candidate for each of the files of `list_files` that may belong to an image."""
+    if not is_pattern(source):
+        return [CandidateFile(file, source) for file in files]
+    if NAME not in source:
+        return list(_candidates_in_scenes(files, images, source))
+    pattern, names = _pattern_of(source), _short_names([*images, *list_other_images(images, files)])
     named, numbered = [], []
     for file in files:
         if match := pattern.fullmatch(abspath(file)):
             above, short = split(match["folder"] + match["name"])
             short = normalize("NFC", short)
             if name := names.get(short) or names.get(NUMBER.sub("", short)):
-                named.append(CandidateFile(file, place, [join(above, name)]))
+                named.append(CandidateFile(file, source, [join(above, name)]))
             elif re.search(r"\d", short):
-                numbered.append(CandidateFile(file, place, [join(above, short)]))
+                numbered.append(CandidateFile(file, source, [join(above, short)]))
     # If {name}.png finds 1.png, it is meant to exclude 2_mask.png.
-    forms = {re.sub(r"\d", "", claim.file.stem) for claim in named}
-    return named + [claim for claim in numbered if not named or re.sub(r"\d", "", claim.file.stem) in forms]
+    forms = {re.sub(r"\d", "", candidate.file.stem) for candidate in named}
+    return named + [
+        candidate for candidate in numbered if not named or re.sub(r"\d", "", candidate.file.stem) in forms
+    ]
 
 
-def _claim_in_scenes(
-    files: Collection[Path], photos: Collection[Path], place: str
+def _candidates_in_scenes(
+    files: Collection[Path], photos: Collection[Path], source: str
 ) -> Iterator[CandidateFile]:
-    """Yield a claim for each file. The only file of a scene belongs to its only image, whatever its name."""
+    """Yield the candidates. The only file of a scene belongs to its only image, whatever its name."""
     photos_below = defaultdict(list)
     for photo in photos:
         for folder in Path(folder_of(photo), photo.name).parents:
@@ -240,10 +244,10 @@ def _claim_in_scenes(
     for file, path in paths.items():
         scene = next((folder for folder in path.parents if folder in photos_below), path)
         is_pair = len(photos_below.get(scene, ())) == n_files_below[scene] == 1
-        yield CandidateFile(file, place, photos_below[scene] if is_pair else ())
+        yield CandidateFile(file, source, photos_below[scene] if is_pair else ())
 
 
-def _pattern_of(place: str) -> re.Pattern[str]:
+def _pattern_of(source: str) -> re.Pattern[str]:
     """Return the pattern of absolute paths in which `{name}` stands for a photo, maybe with folders.
 
     Without `{name}`, it also matches the files below a matching folder.
@@ -255,13 +259,13 @@ def _pattern_of(place: str) -> re.Pattern[str]:
         escaped = re.escape(text).replace(rf"\*\*{sep}", f"(?:.*{sep})?")
         return escaped.replace(r"\*", f"[^{sep}]*")
 
-    if NAME not in place:
-        return re.compile(f"{translate(abspath(place))}(?:{sep}.+)?")
-    start, *rest = place.split(NAME)
+    if NAME not in source:
+        return re.compile(f"{translate(abspath(source))}(?:{sep}.+)?")
+    start, *rest = source.split(NAME)
     folder, before = split(start)
     above = translate(join(abspath(folder), "")) if folder else f".*{os.sep}"
     after = "(?P=name)".join(map(translate, rest))
-    suffix = "" if Path(place).suffix else r"(\.[^./]+)?"
+    suffix = "" if Path(source).suffix else r"(\.[^./]+)?"
     return re.compile(f"(?P<folder>{above}){translate(before)}(?P<name>.+?){after}{suffix}")
 
 

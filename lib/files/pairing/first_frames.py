@@ -17,8 +17,8 @@ from lib.files.pairing.sequences import is_in_video_file, name_video
 from lib.runtime.errors import InputError
 
 
-def claim_first_frames(frames: Collection[Path], claims: Sequence[CandidateFile]) -> list[CandidateFile]:
-    """Return the claims, of which those that are named like a video now name its first frame.
+def name_first_frames(frames: Collection[Path], candidates: Sequence[CandidateFile]) -> list[CandidateFile]:
+    """Return the candidates, of which those that are named like a video now name its first frame.
 
     If sample7.png is such a file, sample8.png next to it belongs to another video, and is skipped. Raises
     `InputError` if a name has two readings.
@@ -29,52 +29,55 @@ def claim_first_frames(frames: Collection[Path], claims: Sequence[CandidateFile]
     for folder, own in by_folder.items():
         videos[spell(name_video(Path(folder)))].append(own)
     first_frames: dict[CandidateFile, Path] = {}
-    for claim in claims:
-        words = spell(basename(claim.name))
+    for candidate in candidates:
+        words = spell(basename(candidate.name))
         starts = (words[:length] for length in range(len(words), 0, -1))
         title = next((start for start in starts if len(videos.get(start, ())) == 1), None)
         if title is None:
             continue
         (own,) = videos[title]
-        if _has_no_frame_number(claim, title, own):
-            first_frames[claim] = in_order(own)[0]
-        elif len(by_folder) == 1 and not claim.image_paths:
-            _reject_numbered_objects(claim.file, title, own)
-    forms = {claim: (dirname(claim.name), _without_numbers(basename(claim.name))) for claim in claims}
-    of_videos = {forms[claim] for claim in first_frames}
+        if _has_no_frame_number(candidate, title, own):
+            first_frames[candidate] = in_order(own)[0]
+        elif len(by_folder) == 1 and not candidate.image_paths:
+            _reject_numbered_objects(candidate.file, title, own)
+    forms = {
+        candidate: (dirname(candidate.name), _without_numbers(basename(candidate.name)))
+        for candidate in candidates
+    }
+    of_videos = {forms[candidate] for candidate in first_frames}
     renamed = []
-    for claim in claims:
-        if first := first_frames.get(claim):
-            renamed.append(replace(claim, image_paths=[join(folder_of(first), first.stem)]))
-        elif forms[claim] not in of_videos:
-            renamed.append(claim)
+    for candidate in candidates:
+        if first := first_frames.get(candidate):
+            renamed.append(replace(candidate, image_paths=[join(folder_of(first), first.stem)]))
+        elif forms[candidate] not in of_videos:
+            renamed.append(candidate)
     return renamed
 
 
-def _has_no_frame_number(claim: CandidateFile, title: Words, frames: Sequence[Path]) -> bool:
+def _has_no_frame_number(candidate: CandidateFile, title: Words, frames: Sequence[Path]) -> bool:
     """Return True if a name that starts with the `title` of a video names none of its frames."""
-    words = spell(basename(claim.name))
+    words = spell(basename(candidate.name))
     if "".join(title).isdecimal() or spell(frames[0].stem)[:-1] == title[:-1] != ():
-        return words == title and _numbers_a_video(claim, frames)
+        return words == title and _numbers_a_video(candidate, frames)
     if not all(map(str.isalpha, words[len(title) :])):
         return False
     names = filter(None, (spell(frame.stem) for frame in frames))  # These may lack numbers too.
     return not any(words[: len(name)] == name for name in names)
 
 
-def _numbers_a_video(claim: CandidateFile, frames: Sequence[Path]) -> bool:
+def _numbers_a_video(candidate: CandidateFile, frames: Sequence[Path]) -> bool:
     """Return True if 7.png names the video 7, and not its frame 7, because all files like it name videos."""
-    name, video = basename(claim.name), Path(folder_of(frames[0]))
-    if not name.startswith(video.name) or video.name in claim.file.parent.parts[-2:]:
+    name, video = basename(candidate.name), Path(folder_of(frames[0]))
+    if not name.startswith(video.name) or video.name in candidate.file.parent.parts[-2:]:
         return False
     ending = name.removeprefix(video.name)
     of_videos = {name} | {path.stem + ending for path in list_visible(video.parent)}
-    stems = {file.stem for file in list_visible(claim.file.parent, f"*{escape(claim.file.suffix)}")}
+    stems = {file.stem for file in list_visible(candidate.file.parent, f"*{escape(candidate.file.suffix)}")}
     if any(_without_numbers(stem) == _without_numbers(name) for stem in stems - of_videos):
         return False
     is_frame = video.name in {frame.stem for frame in frames[1:]}
     if is_frame and is_in_video_file(frames[0]):
-        text = f"{claim.file} is named like its video, and like one of its frames"
+        text = f"{candidate.file} is named like its video, and like one of its frames"
         raise InputError(f"{text}; rename it to {frames[0].stem}.png, or to frame_{video.name}.png")
     return not is_frame
 

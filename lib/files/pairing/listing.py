@@ -44,15 +44,15 @@ def list_below(folder: Path) -> list[Path]:
     """List the files in a folder and its subfolders, also behind links, each once and without hidden ones."""
     found: list[str] = []
     seen: set[str] = set()
-    places = [str(folder)]
-    for place in places:  # links are added, and so come after the folders themselves
-        for path, folders, files in os.walk(place):
+    roots = [str(folder)]
+    for root in roots:  # links are added, and so come after the folders themselves
+        for path, folders, files in os.walk(root):
             if os.path.realpath(path) in seen:
                 folders.clear()
                 continue
             seen.add(os.path.realpath(path))
             folders[:] = [name for name in folders if not _is_of_system(name)]
-            places += [f"{path}/{name}" for name in folders if os.path.islink(f"{path}/{name}")]
+            roots += [f"{path}/{name}" for name in folders if os.path.islink(f"{path}/{name}")]
             found += [f"{path}/{name}" for name in files if not is_hidden([name])]
     return sorted(map(Path, filter(os.path.isfile, found)), key=attrgetter("parts"))
 

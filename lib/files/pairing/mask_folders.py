@@ -25,17 +25,17 @@ def find_other_videos(pairs: Mapping[Path, Match], advice: str, *, keeps_listed:
     Raises `InputError` if the folders may hold either videos or objects, as task_1 and task_2 do. The
     `advice` says how to use them as objects. With `keeps_listed`, separately listed folders are all used.
     """
-    frame_of = {claim: frame for frame, match in pairs.items() for claim in match.claims}
+    frame_of = {candidate: frame for frame, match in pairs.items() for candidate in match.candidates}
     by_parent: dict[Path, dict[Path, list[CandidateFile]]] = defaultdict(lambda: defaultdict(list))
-    for claim in frame_of:
-        for folder in Path(claim.name).parents[:-1]:
+    for candidate in frame_of:
+        for folder in Path(candidate.name).parents[:-1]:
             if not CORRECTION_WORD.search(folder.name):
-                by_parent[folder.parent][folder].append(claim)
+                by_parent[folder.parent][folder].append(candidate)
     video, skipped = Path(folder_of(min(pairs))), set[CandidateFile]()
     for _, folders in sorted(by_parent.items()):
         own = _find_closest(video, folders)
-        ours = {claim for folder in own for claim in folders[folder]} - skipped
-        theirs = {claim for folder in folders.keys() - own for claim in folders[folder]}
+        ours = {candidate for folder in own for candidate in folders[folder]} - skipped
+        theirs = {candidate for folder in folders.keys() - own for candidate in folders[folder]}
         if not ours:
             continue
         is_stated = keeps_listed and {each.source for each in ours}.isdisjoint(each.source for each in theirs)
@@ -62,7 +62,7 @@ def _are_videos(video: Path, own: set[Path], folders: Mapping[Path, list[Candida
     if _OBJECT_FOLDER.fullmatch(folder.name) and not set(spell(folder.name)) <= set(spell(str(video))):
         return False
     is_named = words_of(folder.name) == words_of(video.name) or VIDEO_WORD.match(without_kinds(folder.name))
-    is_expanded = all(Path(claim.source) == claim.file for claim in folders[folder])
+    is_expanded = all(Path(candidate.source) == candidate.file for candidate in folders[folder])
     if is_named and is_expanded and not video.is_relative_to(folder.parent):
         return True  # The shell has expanded a pattern such as masks/*/00000.png.
     return any(_find_closest(other, folders) - own for other in _list_similar_videos(video, folders))

@@ -73,7 +73,7 @@ class Rule(Enum):
 class Match(NamedTuple):
     """The files of an image, and the rule that found them."""
 
-    claims: list[CandidateFile]
+    candidates: list[CandidateFile]
     rule: Rule
 
 
@@ -85,12 +85,12 @@ class _Alignment(NamedTuple):
 
 
 _Links = dict[CandidateFile, tuple[list[Path], Rule]]  # the images of each file
-_Groups = Mapping[Path, Sequence[CandidateFile]]  # see `group_claims`
+_Groups = Mapping[Path, Sequence[CandidateFile]]  # see `group_candidates`
 
 
 def pair_files(
     images: Collection[Path],
-    claims: Sequence[CandidateFile],
+    candidates: Sequence[CandidateFile],
     *,
     others: Collection[Path] = (),
     are_labels: bool = True,
@@ -103,7 +103,7 @@ def pair_files(
     ----------
     images : collection of Path
         Images in any number of folders, or the result of `name_frames` for a video file.
-    claims : sequence of CandidateFile
+    candidates : sequence of CandidateFile
         The files to choose from. None of them is opened.
     others : collection of Path
         The other images in the same folders. They keep their own files, so that an image gets the same files
@@ -121,36 +121,42 @@ def pair_files(
         The files that fit an image equally well are all listed, and images that fit a file equally well share
         it. The caller decides whether that is an error.
     """
-    if not images or not claims:
+    if not images or not candidates:
         return {}
-    candidates = _without_other_versions([*images, *others], claims)
-    may_match = are_labels or not _have_disjoint_numbers(candidates, claims)
-    by_name = match_names(candidates, claims, are_labels=are_labels) if may_match else {}
-    links: _Links = {claim: (_prefer(owners, claim), Rule.NAME) for claim, owners in by_name.items()}
-    if len(links) < len(claims) or is_in_video_file(candidates[0]):
-        sequences = find_videos(candidates)
+    known = _without_other_versions([*images, *others], candidates)
+    may_match = are_labels or not _have_disjoint_numbers(known, candidates)
+    by_name = match_names(known, candidates, are_labels=are_labels) if may_match else {}
+    links: _Links = {
+        candidate: (_prefer(owners, candidate), Rule.NAME) for candidate, owners in by_name.items()
+    }
+    if len(links) < len(candidates) or is_in_video_file(known[0]):
+        sequences = find_videos(known)
         videos = [video for video in sequences if video.is_numbered]
-        groups = group_claims(claims, ANNOTATION_NUMBER if are_labels else "")
+        groups = group_candidates(candidates, ANNOTATION_NUMBER if are_labels else "")
         # depth_1.png fits left_1.jpg and right_1.jpg equally, so it belongs to the one that is given.
         ignored = {each for each in others if any(map(str.isalpha, each.stem))}
         if may_match:
             _link_by_number(links, videos, groups, ignored, is_strict=not by_order)
         if by_order and are_labels:  # The masks of all objects of a frame have one position.
-            groups = group_claims(claims, rf"{ANNOTATION_NUMBER}|(?<=\d)\D+")
+            groups = group_candidates(candidates, rf"{ANNOTATION_NUMBER}|(?<=\d)\D+")
             links |= _link_by_order(links, sequences, groups, ignored, may_be_sparse=True)
         elif by_order:
             links |= _link_by_order(links, videos, groups, ignored, may_be_sparse=False)
     if by_order and are_labels:
-        _link_complete_folder(links, list(images), claims)
+        _link_complete_folder(links, list(images), candidates)
     found: dict[Path, list[CandidateFile]] = defaultdict(list)
     may_cross_splits = by_order or not are_labels  # Ground truth of another split would spoil the scores.
-    for claim in filter(links.__contains__, claims):
-        for image in links[claim][0]:
-            if not are_other_splits(folder_of(image), dirname(claim.name)):
-                found[image].append(claim)
-            elif (may_cross_splits or is_in_video_file(image)) and claim.is_stated(dirname(claim.path)):
-                log_once(logger, "other split", "%s is in another split than its image %s", claim.file, image)
-                found[image].append(claim)
+    for candidate in filter(links.__contains__, candidates):
+        for image in links[candidate][0]:
+            if not are_other_splits(folder_of(image), dirname(candidate.name)):
+                found[image].append(candidate)
+            elif (may_cross_splits or is_in_video_file(image)) and candidate.is_stated(
+                dirname(candidate.path)
+            ):
+                log_once(
+                    logger, "other split", "%s is in another split than its image %s", candidate.file, image
+                )
+                found[image].append(candidate)
     return {
         image: _choose_files(image, found[image], links, are_labels, is_one_video)
         for image in images
@@ -163,25 +169,25 @@ def log_pairs(pairs: Mapping[Path, Match]) -> None:
     if not pairs:
         return
     image = max(pairs, key=lambda image: list(Rule).index(pairs[image].rule))
-    claims, rule = pairs[image]
+    candidates, rule = pairs[image]
     n_guessed = sum(match.rule is not Rule.NAME for match in pairs.values())
-    text = f"paired {image} with {claims[0].file} by {rule.value}"
+    text = f"paired {image} with {candidates[0].file} by {rule.value}"
     text += f"; {n_guessed} of {len(pairs)} not paired by name"
     if rule is Rule.POSITION:
         logger.warning("%s; the names differ, so the files are matched in order", text)
-    elif rule is not Rule.TIME and is_doubtful(image, claims[0], has_name=rule is Rule.NAME):
+    elif rule is not Rule.TIME and is_doubtful(image, candidates[0], has_name=rule is Rule.NAME):
         logger.warning("%s; their words differ, so check that they belong together", text)
     elif n_guessed or len(pairs) > 1:  # The result of a single image names its files.
         logger.info("%s", text)
 
 
-def group_claims(claims: Iterable[CandidateFile], ending: str) -> _Groups:
-    """Group claims by their names without the regular expression `ending`, as paths for `find_videos`."""
+def group_candidates(candidates: Iterable[CandidateFile], ending: str) -> _Groups:
+    """Group candidates by their names without the regular expression `ending`, as paths for `find_videos`."""
     groups = defaultdict(list)
-    for claim in claims:
-        folder, name = os.path.split(claim.name)
-        name = re.sub(f"({ending})$", "", name) + ".png" if ending else name + claim.file.suffix
-        groups[Path(folder, name)].append(claim)
+    for candidate in candidates:
+        folder, name = os.path.split(candidate.name)
+        name = re.sub(f"({ending})$", "", name) + ".png" if ending else name + candidate.file.suffix
+        groups[Path(folder, name)].append(candidate)
     return groups
 
 
@@ -193,33 +199,33 @@ def match_sequences(
     is_strict: bool,
     ignored: Collection[Path] = (),
 ) -> Iterator[tuple[FrameSequence, FrameSequence]]:
-    """Yield each sequence in the result of `group_claims` with its video, given the pairs found so far."""
+    """Yield each sequence of the `groups` with its video, given the pairs found so far."""
     video_of, sequences = by_frame(videos), [each for each in find_videos(groups) if each.is_numbered]
     titles = {groups[first][0]: title for first, title in read_titles(sequences).items()}
     longer = [video for video in videos if len(video.frames) > 1]
     closest = match_numbers(read_titles(longer or videos), titles, is_strict=is_strict)
     taken = {video_of.get(image) for images in images_of.values() for image in images}
     for sequence in sequences:
-        claims = [claim for name in sequence.frames for claim in groups[name]]
-        own = {video_of.get(image) for claim in claims for image in images_of.get(claim, ())}
+        candidates = [candidate for name in sequence.frames for candidate in groups[name]]
+        own = {video_of.get(image) for candidate in candidates for image in images_of.get(candidate, ())}
         if not own:
-            own = {video_of[first] for first in _prefer(closest.get(claims[0], []), claims[0])}
+            own = {video_of[first] for first in _prefer(closest.get(candidates[0], []), candidates[0])}
             own = {video for video in own if video and not all(frame in ignored for frame in video.frames)}
             own = own if own.isdisjoint(taken) else set()
         if len(own) == 1 and (video := own.pop()):
             yield sequence, video
 
 
-def _have_disjoint_numbers(images: Sequence[Path], claims: Sequence[CandidateFile]) -> bool:
+def _have_disjoint_numbers(images: Sequence[Path], candidates: Sequence[CandidateFile]) -> bool:
     """Return True if all images are numbered, and no file has one of their numbers, as with timestamps."""
     own = [{*map(float, _NUMBER.findall(_WHOLE_SECONDS.sub("", image.stem)))} for image in images]
     constant = set.intersection(*own)  # The number of a camera identifies no frame.
     own = [each - constant for each in own]
-    numbers = {float(number) for claim in claims for number in _NUMBER.findall(claim.name)}
+    numbers = {float(number) for candidate in candidates for number in _NUMBER.findall(candidate.name)}
     return all(own) and numbers.union(map(int, numbers)).isdisjoint(set().union(*own))
 
 
-def _without_other_versions(images: Sequence[Path], claims: Sequence[CandidateFile]) -> list[Path]:
+def _without_other_versions(images: Sequence[Path], candidates: Sequence[CandidateFile]) -> list[Path]:
     """Skip depth/a.png if there is an images/a.png, unless its folder is a scene that has files."""
     if len({*map(dirname, images)}) == 1:
         return list(images)
@@ -227,7 +233,9 @@ def _without_other_versions(images: Sequence[Path], claims: Sequence[CandidateFi
     root = os.path.commonpath(set(folders.values()))
     preferred = {folder for folder in folders.values() if _IMAGE_FOLDER.search(folder[len(root) :])}
     names = {words_of(image.stem) for image in images if folders[image] in preferred}
-    scenes = {name for claim in claims for name in dirname(claim.name).removeprefix(root).split(os.sep)}
+    scenes = {
+        name for candidate in candidates for name in dirname(candidate.name).removeprefix(root).split(os.sep)
+    }
     scenes |= {without_kinds(name) for name in scenes}
     for folder in set(folders.values()):
         if scenes.intersection([*filter(subject_of, folder[len(root) :].split(os.sep))][-1:]):
@@ -235,12 +243,12 @@ def _without_other_versions(images: Sequence[Path], claims: Sequence[CandidateFi
     return [image for image in images if folders[image] in preferred or words_of(image.stem) not in names]
 
 
-def _prefer(images: list[Path], claim: CandidateFile) -> list[Path]:
+def _prefer(images: list[Path], candidate: CandidateFile) -> list[Path]:
     """Return the likeliest of the images that fit a file equally, such as left/1.png and depth/1.png."""
     if len(images) <= 1:
         return images
     root = os.path.commonpath([*map(folder_of, images)])
-    folders, ranks = dirname(claim.name).removeprefix(root).split(os.sep), {}
+    folders, ranks = dirname(candidate.name).removeprefix(root).split(os.sep), {}
     for image in images:
         below = folder_of(image)[len(root) :]
         n_depth_words = len(DEPTH_WORD.findall(f"{below} {image.stem}"))
@@ -253,24 +261,28 @@ def _prefer(images: list[Path], claim: CandidateFile) -> list[Path]:
 
 
 def _choose_files(
-    image: Path, claims: list[CandidateFile], links: _Links, are_labels: bool, is_one_video: bool
+    image: Path, candidates: list[CandidateFile], links: _Links, are_labels: bool, is_one_video: bool
 ) -> Match:
     """Keep the files with the most reliable rule and the closest folder, and among them the equal names."""
-    if len(claims) == 1:
-        return Match(claims, links[claims[0]][1])
-    rule = min((links[claim][1] for claim in claims), key=list(Rule).index)
-    folders = {claim: dirname(claim.name) for claim in claims if links[claim][1] is rule}
+    if len(candidates) == 1:
+        return Match(candidates, links[candidates[0]][1])
+    rule = min((links[candidate][1] for candidate in candidates), key=list(Rule).index)
+    folders = {candidate: dirname(candidate.name) for candidate in candidates if links[candidate][1] is rule}
     if is_one_video:
-        folders = {claim: _without_object(folder, image) for claim, folder in folders.items()}
+        folders = {candidate: _without_object(folder, image) for candidate, folder in folders.items()}
     words = words_of(folder_of(image))
-    closeness = {claim: count_shared(words, words_of(folder)) for claim, folder in folders.items()}
+    closeness = {candidate: count_shared(words, words_of(folder)) for candidate, folder in folders.items()}
     rivals = defaultdict(list)  # Labels in another folder or format may be other objects, or alternatives.
-    for claim in keep_best(closeness):
-        rivals[(claim.source, claim.file.parent, claim.file.suffix) if are_labels else ()].append(claim)
+    for candidate in keep_best(closeness):
+        rivals[(candidate.source, candidate.file.parent, candidate.file.suffix) if are_labels else ()].append(
+            candidate
+        )
     kept = []
     for group in rivals.values():
-        names = {claim: (*Path(claim.name).parts[-2:], Path(claim.name).stem) for claim in group}
-        kept += [claim for claim in group if image.stem in names[claim]] or group
+        names = {
+            candidate: (*Path(candidate.name).parts[-2:], Path(candidate.name).stem) for candidate in group
+        }
+        kept += [candidate for candidate in group if image.stem in names[candidate]] or group
     return Match(kept, rule)
 
 
@@ -294,13 +306,15 @@ def _link_by_number(
         taken = {video_of.get(image) for images, _ in links.values() for image in images}
         if not unused or taken.issuperset(videos):
             return
-        free = {claim for each in unused for name in each.frames for claim in groups[name]}
-        files = {claim: numbered for name, numbered in read(sequences).items() for claim in groups[name]}
-        for claim, images in match_numbers(read(videos), files, is_strict=is_strict).items():
-            images = _prefer(images, claim)
+        free = {candidate for each in unused for name in each.frames for candidate in groups[name]}
+        files = {
+            candidate: numbered for name, numbered in read(sequences).items() for candidate in groups[name]
+        }
+        for candidate, images in match_numbers(read(videos), files, is_strict=is_strict).items():
+            images = _prefer(images, candidate)
             images = [image for image in images if image not in ignored] or images
-            if claim in free and len(images) == 1 and video_of[images[0]] not in taken:
-                links[claim] = images, Rule.NUMBER
+            if candidate in free and len(images) == 1 and video_of[images[0]] not in taken:
+                links[candidate] = images, Rule.NUMBER
 
 
 def _link_by_order(
@@ -310,7 +324,7 @@ def _link_by_order(
 
     If the files `may_be_sparse`, they are labels, of which an object may have only some.
     """
-    images_of = {claim: images for claim, (images, _) in links.items()}
+    images_of = {candidate: images for candidate, (images, _) in links.items()}
     matched = list(match_sequences(videos, groups, images_of, is_strict=False, ignored=ignored))
     # A video file takes the only sequence despite its title, as clip_small.mp4 takes the files of clip.mp4.
     is_forced = not matched and any(is_in_video_file(each.frames[0]) for each in videos)
@@ -371,17 +385,17 @@ def _match_image_files(files: FrameSequence, video: FrameSequence, n_paired: int
     return _Alignment(indices, rule) if len(indices) - indices.count(None) >= n_needed else None
 
 
-def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequence[CandidateFile]) -> None:
+def _link_complete_folder(links: _Links, frames: Sequence[Path], candidates: Sequence[CandidateFile]) -> None:
     """Link by position if a named folder has the masks of as many frames as are read, with other numbers.
 
     Masks with equal numbers are the objects of one frame. Names that match are a coincidence only if the
     masks count from 0 or 1.
     """
     groups = defaultdict(list)
-    for claim in claims:
-        if claim.file.parent == Path(claim.source) and not claim.image_paths:
-            name = re.sub(f"{ANNOTATION_NUMBER}$", "", claim.file.stem)
-            groups[Path("_".join(_NUMBER.findall(name) or [name]) + ".png")].append(claim)
+    for candidate in candidates:
+        if candidate.file.parent == Path(candidate.source) and not candidate.image_paths:
+            name = re.sub(f"{ANNOTATION_NUMBER}$", "", candidate.file.stem)
+            groups[Path("_".join(_NUMBER.findall(name) or [name]) + ".png")].append(candidate)
     if len(groups) != len(frames):
         return
     names = in_order(groups)
@@ -389,13 +403,15 @@ def _link_complete_folder(links: _Links, frames: Sequence[Path], claims: Sequenc
     is_counted = numbers in (list(range(len(names))), list(range(1, len(names) + 1)))
     if (links and not is_counted) or (numbers and numbers == counter_of(frames)):
         return
-    frame_of = {claim: frame for name, frame in zip(names, frames, strict=True) for claim in groups[name]}
+    frame_of = {
+        candidate: frame for name, frame in zip(names, frames, strict=True) for candidate in groups[name]
+    }
     unused = frame_of.keys() - links.keys()
-    if len(unused) < len(frame_of) and len({frame_of[claim] for claim in unused}) == len(frames):
+    if len(unused) < len(frame_of) and len({frame_of[candidate] for candidate in unused}) == len(frames):
         return  # The folder also holds the masks of another video.
-    if unused or any(links[claim][0] != [frame] for claim, frame in frame_of.items()):
+    if unused or any(links[candidate][0] != [frame] for candidate, frame in frame_of.items()):
         links.clear()
-        links |= {claim: ([frame], Rule.POSITION) for claim, frame in frame_of.items()}
+        links |= {candidate: ([frame], Rule.POSITION) for candidate, frame in frame_of.items()}
 
 
 def align(frames: Sequence[Path], files: Sequence[Path], n_paired: int) -> tuple[list[int | None], Rule]:

@@ -49,12 +49,12 @@ class SceneIndex:
         self._children, self._are_mirrored = cache(self._list_children), cache(self._share_a_child)
         self._most_similar, self._has_word = cache(self._rank_by_words), cache(self._is_in_all_children)
 
-    def find(self, key: Hashable, claim: CandidateFile, scene: str, *, is_number: bool) -> list[Path]:
+    def find(self, key: Hashable, candidate: CandidateFile, scene: str, *, is_number: bool) -> list[Path]:
         """Return the images of a key in the scenes closest to that of a file, unless these contradict it."""
         found = []
         for closest in self._find_closest(key, scene):
             images = self.images[key][closest]
-            if self._contradicts(images[0], closest, claim, scene, is_number=is_number):
+            if self._contradicts(images[0], closest, candidate, scene, is_number=is_number):
                 return []
             found += images
         return found
@@ -74,17 +74,17 @@ class SceneIndex:
         return {subject for parent in parents for subject in self._children(parent)}
 
     def _find_closest(self, key: Hashable, scene: str) -> list[str]:
-        candidates = self.images.get(key, {})
-        if len(candidates) <= 1:
-            return list(candidates)
+        scenes = self.images.get(key, {})
+        if len(scenes) <= 1:
+            return list(scenes)
         below = os.sep.join(without_shared_start(scene, self.root)[0])
         subjects = tuple(subject for subject in subjects_in(below) if subject in self.subjects)
-        equal = [each for each in self._scenes_with.get(subjects, ()) if each in candidates]
+        equal = [each for each in self._scenes_with.get(subjects, ()) if each in scenes]
         words = tuple(word for word in words_of(below) if word in self._scenes_with)
         return equal or self._most_similar(key, subjects, words)
 
     def _contradicts(
-        self, image: Path, image_scene: str, claim: CandidateFile, scene: str, *, is_number: bool
+        self, image: Path, image_scene: str, candidate: CandidateFile, scene: str, *, is_number: bool
     ) -> bool:
         """Return True if the `scene` of a file is not that of an image.
 
@@ -98,7 +98,7 @@ class SceneIndex:
         unknown = {*map(subject_of, others)}.difference(self._subjects[image_scene])
         if unknown & self.subjects and not self.subjects.isdisjoint(map(subject_of, own)):
             return True
-        others = [folder for folder in others if not claim.is_stated(folder)]
+        others = [folder for folder in others if not candidate.is_stated(folder)]
         others = [folder for folder in others if not DEPTH_WORD.fullmatch(basename(folder))]
         parents = [dirname(folder) for folder in ours[1:] if folder in own] + ours[-1:]
         if any(subject_of(other) in self._children(parent) for parent, other in product(parents, others)):
@@ -111,19 +111,19 @@ class SceneIndex:
             for twin in self._children(dirname(folder)).get(subject_of(other), ()):
                 # The file hall/masks/1.png belongs to hall/images/1.jpg, and not to road/images/1.jpg.
                 rival = twin + os.path.abspath(image)[len(folder) :]
-                if os.path.isfile(rival) and rival != os.path.abspath(claim.file):
+                if os.path.isfile(rival) and rival != os.path.abspath(candidate.file):
                     return True
         return False
 
     def _rank_by_words(self, key: Hashable, subjects: tuple[Words, ...], words: Words) -> list[str]:
-        candidates: Collection[str] = self.images[key]
+        scenes: Collection[str] = self.images[key]
         for with_word in sorted((self._scenes_with[word] for word in words), key=len):
-            if len(candidates) > _MAX_RANKED:
-                fewer, more = sorted([candidates, with_word], key=len)
-                candidates = {scene for scene in fewer if scene in more} or candidates
-        candidates = keep_best({scene: len({*self._subjects[scene]} & {*subjects}) for scene in candidates})
-        own = {scene: words_of(scene[len(self.root) :]) for scene in candidates}
-        best = keep_best({scene: count_shared(own[scene], words) for scene in candidates})
+            if len(scenes) > _MAX_RANKED:
+                fewer, more = sorted([scenes, with_word], key=len)
+                scenes = {scene for scene in fewer if scene in more} or scenes
+        scenes = keep_best({scene: len({*self._subjects[scene]} & {*subjects}) for scene in scenes})
+        own = {scene: words_of(scene[len(self.root) :]) for scene in scenes}
+        best = keep_best({scene: count_shared(own[scene], words) for scene in scenes})
         plainest = min((set(own[scene]) for scene in best), key=len)  # hall_raw is nearer to hall than hall_2
         return [scene for scene in best if not plainest < set(own[scene])]
 

@@ -14,31 +14,31 @@ from lib.files.pairing.candidates import CandidateFile, folder_of, for_all_scene
 from lib.files.pairing.kinds import Words, spell
 from lib.files.pairing.listing import NAME
 from lib.files.pairing.numbering import counter_of
-from lib.files.pairing.rule import ANNOTATION_NUMBER, Match, group_claims, match_sequences
+from lib.files.pairing.rule import ANNOTATION_NUMBER, Match, group_candidates, match_sequences
 from lib.files.pairing.scenes import are_other_splits
 from lib.files.pairing.sequences import find_videos
 
 
 def describe_shift(
-    images: Collection[Path], claims: Sequence[CandidateFile], pairs: Mapping[Path, Match]
+    images: Collection[Path], candidates: Sequence[CandidateFile], pairs: Mapping[Path, Match]
 ) -> str | None:
     """Describe labels that would fit their images better with other numbers; None if there are none.
 
     Entries without any shape help to reveal a shift.
     """
-    images_of = {claim: [image] for image, match in pairs.items() for claim in match.claims}
-    if len(images_of) == len(claims):
+    images_of = {candidate: [image] for image, match in pairs.items() for candidate in match.candidates}
+    if len(images_of) == len(candidates):
         return None
     endings = {ANNOTATION_NUMBER}  # What follows the frame number, such as _obj1, must not divide a sequence.
-    for claim, (image,) in images_of.items():
+    for candidate, (image,) in images_of.items():
         numbers = r"\D+".join(f"0*{int(number)}" for number in re.findall(r"\d+", image.stem))
-        if numbers and (found := re.fullmatch(rf"\D*{numbers}(\D.*)", basename(claim.name))):
+        if numbers and (found := re.fullmatch(rf"\D*{numbers}(\D.*)", basename(candidate.name))):
             endings.add(re.escape(found[1]))
-    groups = group_claims(claims, "|".join(endings))
+    groups = group_candidates(candidates, "|".join(endings))
     videos = [video for video in find_videos(images) if video.is_numbered]
     for labels, video in match_sequences(videos, groups, images_of, is_strict=True):
         own, frames = counter_of(labels.frames, with_ticks=True), counter_of(video.frames, with_ticks=True)
-        is_used = all(any(claim in images_of for claim in groups[name]) for name in labels.frames)
+        is_used = all(any(candidate in images_of for candidate in groups[name]) for name in labels.frames)
         if is_used or are_other_splits(folder_of(video.frames[0]), str(labels.folder)):
             continue
         if own and frames and _is_shifted(own, frames):
@@ -68,7 +68,7 @@ def describe_two_readings(
     image_of = {(image.parent, spell(image.stem)): image for image in images}
     doubtful: dict[Path, dict[Words, Path]] = defaultdict(dict)  # by the folder of the images
     for image, match in pairs.items():
-        for file in (claim.file for claim in match.claims if not claim.image_paths):
+        for file in (candidate.file for candidate in match.candidates if not candidate.image_paths):
             words = spell(file.stem)
             if len(words) == 2 and "".join(words).isdecimal() and words[:1] == spell(image.stem):
                 doubtful[image.parent][words] = file

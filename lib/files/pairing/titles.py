@@ -109,21 +109,21 @@ def match_numbers(
     index = SceneIndex(scenes, keys, {name.scene for name in files.values()})
     word = _WORD if is_strict else _WORD_WITH_NUMBER
     found, kinds = {}, _find_kinds(images.values(), files.values(), word)
-    for claim, name in files.items():
-        if kinds and not claim.image_paths and (claim.source or _LABEL_TYPE.search(name.start)):
+    for candidate, name in files.items():
+        if kinds and not candidate.image_paths and (candidate.source or _LABEL_TYPE.search(name.start)):
             pattern = word.sub(lambda each: "" if each[0] in kinds else each[0], name.pattern)
             name = name._replace(pattern=pattern)
-        title = index.find_title(basename(claim.name))
+        title = index.find_title(basename(candidate.name))
         scene = join(name.folder, title) if title else name.scene
         has_band = re.search(r"\d", name.pattern.removeprefix(name.start))  # as in IMG_0001_4.tif
-        owners = index.find(name.key, claim, scene, is_number=is_strict or not has_band)
+        owners = index.find(name.key, candidate, scene, is_number=is_strict or not has_band)
         if owners and not any(
             _have_other_numbers(image, name, is_strict=is_strict)
-            or _have_other_folders(image, name, claim)
-            or (is_strict and _have_other_titles(image, name, claim))
+            or _have_other_folders(image, name, candidate)
+            or (is_strict and _have_other_titles(image, name, candidate))
             for image in map(images.__getitem__, owners)
         ):
-            found[claim] = owners
+            found[candidate] = owners
     return found
 
 
@@ -134,15 +134,15 @@ def _find_kinds(images: Iterable[Numbered], files: Iterable[Numbered], word: re.
     return shared.difference(word.findall(known), _WORD.findall(known), PARTS)
 
 
-def is_doubtful(image: Path, claim: CandidateFile, *, has_name: bool) -> bool:
+def is_doubtful(image: Path, candidate: CandidateFile, *, has_name: bool) -> bool:
     """Return True if an image and its file share only numbers, and their words or folders differ."""
     own, other = (
         Numbered((), dirname(path), re.sub(r"\d+", "*", basename(path)))
-        for path in (join(folder_of(image), image.stem), claim.name)
+        for path in (join(folder_of(image), image.stem), candidate.name)
     )
     if has_name:
-        return not own.title and _have_other_folders(own, other, claim)
-    titles = (re.sub(r"\d*\D*$", "", name) + "*" for name in (image.stem, basename(claim.name)))
+        return not own.title and _have_other_folders(own, other, candidate)
+    titles = (re.sub(r"\d*\D*$", "", name) + "*" for name in (image.stem, basename(candidate.name)))
     if _have_other_numbers(*(Numbered((), "", title) for title in titles), is_strict=False):
         return True
     if own.title and other.title and not spell(_UNIT.sub("", f"{own.pattern} {other.pattern}"), KIND_WORD):
@@ -171,24 +171,24 @@ def _have_other_numbers(image: Numbered, file: Numbered, *, is_strict: bool) -> 
     return any(one != other for one, other in chain.from_iterable(pairs))
 
 
-def _have_other_folders(image: Numbered, file: Numbered, claim: CandidateFile) -> bool:
+def _have_other_folders(image: Numbered, file: Numbered, candidate: CandidateFile) -> bool:
     """Return True for folders such as images/road and masks/hall, unless the user has named the second."""
     ours, theirs = diverging_folders(image.folder, file.folder)
     if not len(ours) == len(theirs) > 1 or without_kinds(f"{basename(ours[-2])} {basename(theirs[-2])}"):
         return False
     own, other = (set(words_of(basename(each.folder), KIND_WORD)) for each in (image, file))
     is_other = any(map(str.isalpha, other)) and other.isdisjoint({*own, *image.title})
-    return bool(own) and is_other and not claim.is_stated(file.folder)
+    return bool(own) and is_other and not candidate.is_stated(file.folder)
 
 
-def _have_other_titles(image: Numbered, file: Numbered, claim: CandidateFile) -> bool:
+def _have_other_titles(image: Numbered, file: Numbered, candidate: CandidateFile) -> bool:
     """Return True for pear_1 and apple_1."""
     if are_other_splits(image.scene, file.scene):
         return True
     known = words_of(" ".join([*Path(image.folder).parts[-_N_FOLDERS:], image.pattern]))
     if any(word.isdecimal() and word not in known for word in words_of(file.pattern)):
         # A further number may be that of another video, or the true frame number, except in mask_1_00003.
-        first, *_, last = re.findall(r"\d+", basename(claim.name))
+        first, *_, last = re.findall(r"\d+", basename(candidate.name))
         return len(file.title) > 1 or not is_padded_more(last, first)
     return bool(_new_words(image.start, file) and _new_words(file.start, image))
 

@@ -17,7 +17,7 @@ from dask import delayed
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.gdal import GEO_TAGS, NODATA_TAG, is_geotiff
 from lib.files.geotiff import choose_label_type, to_label_geotiff
-from lib.files.images import read_place
+from lib.files.images import read_upright_georeference
 from lib.files.seals import BLANK_SEAL
 from lib.inference.tiles.grid import TileLabels, assemble, overlapping, relative_to, widen
 from lib.inference.tiles.scheduling import Scheduler
@@ -92,14 +92,14 @@ def write_tiled_overlay(
 
 def write_tiled_polygons(result: TiledResult, project: Path | None, scheduler: Scheduler, to: Path) -> None:
     """Write a GeoPackage of the superpixels. Each tile traces and measures its own superpixels."""
-    place, tasks = read_place(result.file), []
+    georeference, tasks = read_upright_georeference(result.file), []
     for tile in filter(lambda tile: tile.n_spixels, result.tiles):
         region = widen(tile.window, 1, result.shape)  # The neighbors decide where an outline has corners.
         around = overlapping(region, result.tiles)
         tasks.append(
             delayed(_trace_tile)(tile, region, around, result.sources.crop(region), result.file.absolute())
         )
-    write_polygons(to, scheduler.stream(tasks, "writing polygons"), place.crs, project)
+    write_polygons(to, scheduler.stream(tasks, "writing polygons"), georeference.crs, project)
 
 
 def _show(sources: Sources, contrast: tuple[Contrast, ...]) -> np.ndarray:
@@ -134,8 +134,10 @@ def _trace_tile(
     regions = Superpixels(labels, np.zeros((*labels.shape, 3), np.uint8), len(numbers))
     bands = read_inputs(sources, with_bands=True).bands.items()
     corner = region[1].start, region[0].start
-    place, spacing = read_place(image), sources.reader.pixel_spacing
-    shapes, fields = describe_superpixels(regions, bands, place, corner=corner, image=image, spacing=spacing)
+    georeference, spacing = read_upright_georeference(image), sources.reader.pixel_spacing
+    shapes, fields = describe_superpixels(
+        regions, bands, georeference, corner=corner, image=image, spacing=spacing
+    )
     is_own = (numbers >= tile.first) & (numbers < tile.first + tile.n_spixels)
     fields["label"] = numbers
     return Polygons(shapes[is_own], {name: values[is_own] for name, values in fields.items()})
@@ -188,6 +190,6 @@ def _read_geo_tags(image: Path) -> list[tuple[Any, ...]]:
     """Return the TIFF tags in which GDAL stores the georeference of an image, if it has one."""
     if not is_geotiff(image):
         return []
-    example = to_label_geotiff(np.zeros((1, 1), np.int32), read_place(image))
+    example = to_label_geotiff(np.zeros((1, 1), np.int32), read_upright_georeference(image))
     with tifffile.TiffFile(io.BytesIO(example)) as file:
         return [tag.astuple() for tag in file.pages.first.tags if tag.code in GEO_TAGS]

@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 def propagate_masks(
     segmenter: Segmenter,
     path: Path,
-    places: Sequence[str],
+    sources: Sequence[str],
     out_dir: Path,
     ignore_label: int | None,
     *,
@@ -57,9 +57,11 @@ def propagate_masks(
         clip = select_frames(video, first, last)
         source = VideoSource(segmenter, clip, load_propagator(propagation_weights), **options)
         frames, shape = video.files or name_frames(path, len(video)), next(video.read_raw()).shape
-        edited = find_corrections(corrections or (), places, path, len(video))
-        labels = find_frame_labels(places, path, len(video), None if corrections is None else edited.values())
-        if all(Path(place).is_dir() for place in places):
+        edited = find_corrections(corrections or (), sources, path, len(video))
+        labels = find_frame_labels(
+            sources, path, len(video), None if corrections is None else edited.values()
+        )
+        if all(Path(each).is_dir() for each in sources):
             reject_missing_frames(labels, frames)
         annotations = [each.file for parts in labels.values() for each in parts]
         drawn = without_placeholders(frames, {frames[idx]: own for idx, own in labels.items()}, shape)

@@ -100,7 +100,7 @@ def test_geojson_of_qupath_is_found_next_to_the_images(is_collection):
 def test_an_unreadable_file_is_named_and_not_called_missing(name, sources):
     write_unreadable(name)
     with pytest.raises(InputError, match=f"cannot be used: .*{re.escape(name)} "):
-        read_folder(label_places=sources)
+        read_folder(label_sources=sources)
     assert not Path("unpickled").exists()
 
 
@@ -136,9 +136,9 @@ def test_a_second_download_is_rejected_unless_it_is_equal(names):
     with pytest.raises(InputError, match="exists twice") as error:
         read_folder()
     assert all(name in str(error.value) for name in names)
-    assert FolderDataset(second.parent, label_places=[second.name.replace("a", "{name}", 1)]).label_files == [
-        [second]
-    ]
+    assert FolderDataset(
+        second.parent, label_sources=[second.name.replace("a", "{name}", 1)]
+    ).label_files == [[second]]
 
 
 def test_images_that_are_numbered_like_copies_are_not_duplicates(caplog):

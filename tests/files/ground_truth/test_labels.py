@@ -160,7 +160,7 @@ def test_layouts(tmp_path, caplog, files, expected, source):
 
 
 @pytest.mark.parametrize(
-    ("files", "places"),
+    ("files", "sources"),
     [
         (["images/full_size/a.png", "depth/a.png", "masks/a.png"], []),
         (["image_2/a.png", "semantic_rgb/a.png", "instance/a.png", "semantic/a.png"], ["semantic"]),
@@ -170,11 +170,11 @@ def test_layouts(tmp_path, caplog, files, expected, source):
     ],
     ids=["depth", "KITTI", "left", "other folder", "other ending"],
 )
-def test_photos_are_told_from_other_pictures(tmp_path, files, places):
+def test_photos_are_told_from_other_pictures(tmp_path, files, sources):
     """The first file is the photo, the last one has its labels."""
     for number, file in enumerate(files):
         write(tmp_path / file, number)
-    (image,) = (dataset := FolderDataset(tmp_path, label_places=places))
+    (image,) = (dataset := FolderDataset(tmp_path, label_sources=sources))
     assert dataset.image_files == [tmp_path / files[0]]
     assert (image.annotations[0] == 1).sum() == 5 * (len(files) - 1) * HEIGHT
 
@@ -186,12 +186,12 @@ def test_the_path_in_a_file_of_many_images_counts(tmp_path):
         write(tmp_path / "photos" / photo, 0)
     for number, photo in enumerate(photos, start=1):
         outline = [0, 0, 5 * number, 0, 5 * number, HEIGHT, 0, HEIGHT]
-        for place in (photo, Path("photos") / photo):
-            entry = {"id": 1, "file_name": place.as_posix()}
+        for source in (photo, Path("photos") / photo):
+            entry = {"id": 1, "file_name": source.as_posix()}
             content = {"images": [entry], "annotations": [{"image_id": 1, "segmentation": [outline]}]}
             (tmp_path / "coco_v2.json").write_text(json.dumps(content))
             (image,) = FolderDataset(
-                tmp_path / "photos", label_places=[str(tmp_path / "coco_v2.json")]
+                tmp_path / "photos", label_sources=[str(tmp_path / "coco_v2.json")]
             ).image_files
             assert image == tmp_path / "photos" / photo
 
@@ -220,9 +220,9 @@ def test_the_choice_of_several_labels_is_ready_to_copy(tmp_path, monkeypatch, fi
     with pytest.raises(InputError, match="several files match a") as error:
         read(tmp_path)
     _, _, choose = str(error.value).partition("choose: ")
-    places = [shlex.split(each)[1] for each in choose.split(", or ")]
-    assert {place: read(tmp_path, label_places=[place]) for place in places} == {
-        place: parse(numbers) for place, numbers in choices.items()
+    sources = [shlex.split(each)[1] for each in choose.split(", or ")]
+    assert {source: read(tmp_path, label_sources=[source]) for source in sources} == {
+        source: parse(numbers) for source, numbers in choices.items()
     }
 
 
@@ -234,7 +234,7 @@ def test_two_photos_of_one_name_end_the_run(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "place",
+    "source",
     [
         "masks",
         "masks/{name}",
@@ -245,7 +245,7 @@ def test_two_photos_of_one_name_end_the_run(tmp_path):
         "masks.zip",
     ],
 )
-def test_labels_that_are_named(tmp_path, monkeypatch, place):
+def test_labels_that_are_named(tmp_path, monkeypatch, source):
     monkeypatch.chdir(tmp_path)
     for name, number in (("a", 1), ("b_1", 2)):
         write(tmp_path / f"data/{name}.jpg", 0)
@@ -258,7 +258,7 @@ def test_labels_that_are_named(tmp_path, monkeypatch, place):
             entry = zipfile.ZipInfo(f"{name}.png")
             entry.filename = f"masks\\{name}.png"  # as PowerShell writes it
             archive.writestr(entry, (tmp_path / f"masks/{name}_mask.png").read_bytes())
-    assert read("data", label_places=[place]) == {"a": 1, "b_1": 2}
+    assert read("data", label_sources=[source]) == {"a": 1, "b_1": 2}
 
 
 def test_classes_and_instances_of_a_photo_are_a_choice(tmp_path, monkeypatch):
@@ -273,41 +273,43 @@ def test_classes_and_instances_of_a_photo_are_a_choice(tmp_path, monkeypatch):
             labels[:, : 5 * width] = 9
             Image.fromarray(labels).save(f"gtFine/val/bonn/{name}_gtFine_{kind}.png")
     with pytest.raises(InputError, match="choose: ") as error:
-        FolderDataset("leftImg8bit", label_places=["gtFine"])
+        FolderDataset("leftImg8bit", label_sources=["gtFine"])
     for number, kind in ((2, "instanceIds"), (3, "labelIds")):
-        place = f"gtFine/{{name}}_gtFine_{kind}.png"
-        assert f"`label_places` '{place}'" in str(error.value)
-        images = [*FolderDataset("leftImg8bit", label_places=[place])]
+        source = f"gtFine/{{name}}_gtFine_{kind}.png"
+        assert f"`label_sources` '{source}'" in str(error.value)
+        images = [*FolderDataset("leftImg8bit", label_sources=[source])]
         assert [(image.annotations[0] == 9).sum() for image in images] == 2 * [5 * number * HEIGHT]
 
 
 def test_parts_of_a_photo_in_several_files(tmp_path):
     write(tmp_path / "photos/a.jpg", 0)
-    for place in ("parts/a_car.png", "cars/a.png"):
-        write(tmp_path / place, 2)
-    for place in ("parts/a_tree.png", "trees/a.png"):
-        write(tmp_path / place, 5)
-    for places in (["parts"], ["cars", "trees"]):
-        (image,) = FolderDataset(tmp_path / "photos", label_places=[str(tmp_path / each) for each in places])
+    for source in ("parts/a_car.png", "cars/a.png"):
+        write(tmp_path / source, 2)
+    for source in ("parts/a_tree.png", "trees/a.png"):
+        write(tmp_path / source, 5)
+    for sources in (["parts"], ["cars", "trees"]):
+        (image,) = FolderDataset(
+            tmp_path / "photos", label_sources=[str(tmp_path / each) for each in sources]
+        )
         row = image.annotations[0][0]
         assert len(np.unique(row[:10])) == len(np.unique(row[10:25])) == 1
         assert np.unique(row).tolist() == [0, 1, 2]
 
 
 @pytest.mark.parametrize(
-    ("place", "message"),
+    ("source", "message"),
     [
         ("mask", r"no file or folder of labels \S+/mask; did you mean \S+/masks"),
         ("masks/{name}.png", r"1 images have no labels, such as .*a\.jpg; expected .*masks/a\.png \(or list"),
         ("export.json", r"expected an entry for a\.jpg in .*export\.json"),
     ],
 )
-def test_places_without_labels(tmp_path, place, message):
+def test_sources_without_labels(tmp_path, source, message):
     write(tmp_path / "data/a.jpg", 0)
     write(tmp_path / "masks/a_mask.png", 1)
     (tmp_path / "export.json").write_text('[{"data": {"image": "a.jpg"}, "annotations": []}]')
     with pytest.raises(InputError, match=message):
-        read(tmp_path / "data", label_places=[str(tmp_path / place)])
+        read(tmp_path / "data", label_sources=[str(tmp_path / source)])
 
 
 def test_vessels_and_field_of_view_are_a_choice(tmp_path):
@@ -327,16 +329,16 @@ def test_names_in_a_zip_file_of_macos(tmp_path):
     with zipfile.ZipFile(archive, "w") as file:
         file.write(tmp_path / "mask.png", "Tu__r.png")
     archive.write_bytes(archive.read_bytes().replace(b"Tu__r", "Tu\u0308r".encode()))
-    assert read(tmp_path / "images", label_places=[str(archive)]) == {"T\xfcr": 2}
+    assert read(tmp_path / "images", label_sources=[str(archive)]) == {"T\xfcr": 2}
 
 
-@pytest.mark.parametrize("place", ["notes/a.json", "notes", "notes/{name}.json"])
-def test_json_syntax_error_is_reported_with_its_line(tmp_path, place):
+@pytest.mark.parametrize("source", ["notes/a.json", "notes", "notes/{name}.json"])
+def test_json_syntax_error_is_reported_with_its_line(tmp_path, source):
     write(tmp_path / "images/a.jpg", 0)
     (tmp_path / "notes").mkdir()
     (tmp_path / "notes/a.json").write_text('{\n"shapes": []\n"imagePath": "a.jpg"}')
     with pytest.raises(InputError, match=r"a\.json .*JSON syntax error: .* line 3"):
-        read(tmp_path / "images", label_places=[str(tmp_path / place)])
+        read(tmp_path / "images", label_sources=[str(tmp_path / source)])
 
 
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.uint32, np.uint64, np.int8])

@@ -147,9 +147,9 @@ def test_doubtful_masks_get_a_warning_if_they_are_named(caplog):
     ):
         save(f"{root}/images/a.png", image)
         save(f"{root}/masks/a.png", mask)
-        with pytest.raises(InputError, match=f"{message}.*`label_places`"):
+        with pytest.raises(InputError, match=f"{message}.*`label_sources`"):
             FolderDataset(Path(root))[0]
-        assert FolderDataset(Path(root), label_places=["masks"])[0].annotations[0].any()
+        assert FolderDataset(Path(root), label_sources=["masks"])[0].annotations[0].any()
         assert message in caplog.text
 
 
@@ -175,4 +175,4 @@ def test_classes_in_a_jpeg_file_are_rejected_even_if_it_is_named(colors):
     save("data/images/a.png", mask)
     save("data/masks/a.jpg", mask)
     with pytest.raises(InputError, match=r"lossy format.*save label maps as PNG"):
-        FolderDataset(Path("data"), label_places=["data/masks"])[0]
+        FolderDataset(Path("data"), label_sources=["data/masks"])[0]

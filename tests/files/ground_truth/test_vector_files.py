@@ -32,7 +32,7 @@ def test_polygons_in_pixels_are_read_where_they_are_named(tmp_path):
     (tmp_path / "a.geojson").write_text(to_geojson(Superpixels(LABELS, IMAGE_RGB, 3)))
     with pytest.raises(InputError, match="images have no labels"):
         FolderDataset(tmp_path)
-    (image,) = FolderDataset(tmp_path, label_places=["{name}.geojson"])
+    (image,) = FolderDataset(tmp_path, label_sources=["{name}.geojson"])
     np.testing.assert_array_equal(image.annotations[0], LABELS + 1)
 
 
@@ -60,7 +60,7 @@ def test_fields_on_the_ground_are_those_of_all_tiles(tmp_path, caplog, crs, suff
         assert (labels != expected).sum() < 10  # sides are bent a little by degrees
     with pytest.raises(InputError, match=rf"fields{suffix} has no polygon inside .*c\.tif"):
         find_known([tmp_path / "c.tif"], [str(place)], parameter="within")
-    assert FolderDataset(tmp_path, label_places=[str(place)]).image_names == ["a", "b"]
+    assert FolderDataset(tmp_path, label_sources=[str(place)]).image_names == ["a", "b"]
 
 
 @pytest.mark.parametrize(
@@ -89,5 +89,5 @@ def test_files_without_polygons(tmp_path, caplog):
     point = {"type": "Feature", "properties": {}, "geometry": {"type": "Point", "coordinates": [3, 4]}}
     (tmp_path / "a.geojson").write_text(json.dumps({"type": "FeatureCollection", "features": [point]}))
     with pytest.raises(InputError, match="have no labels"):
-        FolderDataset(tmp_path, label_places=[str(tmp_path / "a.geojson")])[0]
+        FolderDataset(tmp_path, label_sources=[str(tmp_path / "a.geojson")])[0]
     assert "a.geojson: no class (1); draw polygons" in caplog.text

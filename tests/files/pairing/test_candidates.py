@@ -47,18 +47,18 @@ def files_of(labels):
 
 def test_paths_may_be_relative_or_absolute(write, tmp_path, monkeypatch):
     day, night = write("shots/day/0.jpg", "shots/night/0.jpg", "masks/day/0.png", "masks/night/0.png")
-    for place in ("masks", str(tmp_path / "masks"), "masks/{name}.png"):
-        found = files_of(find_labels([day, tmp_path / night], [place]))
+    for source in ("masks", str(tmp_path / "masks"), "masks/{name}.png"):
+        found = files_of(find_labels([day, tmp_path / night], [source]))
         assert [*found.values()] == [["masks/day/0.png"], ["masks/night/0.png"]]
     monkeypatch.chdir("shots/day")
-    (labels,) = FolderDataset(".", label_places=["../../masks"]).label_files
+    (labels,) = FolderDataset(".", label_sources=["../../masks"]).label_files
     assert [os.path.relpath(file, tmp_path) for file in labels] == ["masks/day/0.png"]
 
 
 def test_two_sites_with_photos_of_equal_names(write):
     photos = write("south/0.jpg", "south_masks/0.png", "north_masks/0.png")
-    places = ["north_masks", "south_masks"]
-    assert files_of(find_labels(photos, places)) == {"south/0.jpg": ["south_masks/0.png"]}
+    sources = ["north_masks", "south_masks"]
+    assert files_of(find_labels(photos, sources)) == {"south/0.jpg": ["south_masks/0.png"]}
 
 
 def test_objects_of_another_photo(write, tmp_path):
@@ -66,14 +66,14 @@ def test_objects_of_another_photo(write, tmp_path):
     outline = {"image_id": 1, "segmentation": [[2, 2, 9, 2, 9, 9]]}
     images = [{"id": idx, "file_name": photo.name} for idx, photo in enumerate(photos, start=1)]
     (tmp_path / "coco.json").write_text(json.dumps({"images": images, "annotations": [outline]}))
-    for place in ("coco.json", "masks"):
-        assert [*find_labels(photos[:1], [place])] == photos[:1]
-        assert find_labels(photos[1:], [place]) == {}
+    for source in ("coco.json", "masks"):
+        assert [*find_labels(photos[:1], [source])] == photos[:1]
+        assert find_labels(photos[1:], [source]) == {}
         with pytest.raises(
             InputError, match=r"`within` 1 of 1 images have no objects, such as b\.jpg; expected .*"
         ):
-            plan("b.jpg", f"--within={place}")
-        assert [len(job.within) for job in plan("a.jpg", "b.jpg", f"--within={place}")] == [1, 0]
+            plan("b.jpg", f"--within={source}")
+        assert [len(job.within) for job in plan("a.jpg", "b.jpg", f"--within={source}")] == [1, 0]
 
 
 def test_masks_in_two_formats(write):
@@ -131,7 +131,7 @@ def test_edited_label_maps_are_labels(write, suffix):
     argv = ["photos", "--base_model_weights=none", "--nspix=6", f"--save_labels=labels/{{name}}.{suffix}"]
     inference_base_model.main(argv)
     with pytest.raises(InputError, match="1 of 1 images have no labels"):
-        FolderDataset("photos", label_places=["labels"])
+        FolderDataset("photos", label_sources=["labels"])
     if suffix == "npy":
         np.load("labels/a.npy", mmap_mode="r+")[:, 10:] = 7
     else:
@@ -139,15 +139,15 @@ def test_edited_label_maps_are_labels(write, suffix):
             edited, exif = np.array(labels), labels.getexif().tobytes()
         Image.fromarray(edited).save(f"labels/a.{suffix}", exif=exif)
         with pytest.raises(InputError, match="1 of 1 images have no labels"):
-            FolderDataset("photos", label_places=["labels"])
+            FolderDataset("photos", label_sources=["labels"])
         edited[:, 10:] = 7
         Image.fromarray(edited).save(f"labels/a.{suffix}", exif=exif)
-    (image,) = FolderDataset("photos", label_places=["labels"])
+    (image,) = FolderDataset("photos", label_sources=["labels"])
     assert (image.annotations[0][:, 10:] == 7).all()
 
 
 def test_the_mark_of_a_large_geotiff_file(tmp_path):
-    """GDAL puts it behind the places of all strips."""
+    """GDAL puts it behind the offsets of all strips."""
     pytest.importorskip("rasterio", reason="needs rasterio")
     labels = np.random.default_rng(0).integers(-1, 900, (800, 900)).astype(np.int32)
     (tmp_path / "a.tif").write_bytes(to_label_geotiff(labels))
@@ -184,14 +184,14 @@ def test_two_sources_in_a_place_that_is_named(write):
     photos = write("a.jpg", "data/masks/a.png", "data/labels/a.png")
     with pytest.raises(
         InputError,
-        match=r"`label_places` 'data/labels/\{name\}\.png', or .* 'data/masks/\{name\}\.png'$",
+        match=r"`label_sources` 'data/labels/\{name\}\.png', or .* 'data/masks/\{name\}\.png'$",
     ):
         find_labels(photos, ["data"])
 
 
 def test_images_stay_in_the_order_of_their_names(write):
     write("photos/a.jpg", "photos/b.jpg", "masks/1/b.png", "masks/2/a.png")
-    assert FolderDataset("photos", label_places=["masks"]).image_names == ["a", "b"]
+    assert FolderDataset("photos", label_sources=["masks"]).image_names == ["a", "b"]
 
 
 @pytest.mark.parametrize(("frame", "object_"), [("{:05}", "{:03}"), ("{}", "{:03}"), ("{}", "{}")])
@@ -221,4 +221,4 @@ def test_advice_for_the_layout_of_drive_selects_all_images(write):
     with pytest.raises(InputError, match="choose: ") as caught:
         FolderDataset("DRIVE")
     _, pattern = shlex.split(str(caught.value).partition("choose: ")[2].partition(", or ")[0])
-    assert len(FolderDataset("DRIVE", label_places=[pattern])) == 2
+    assert len(FolderDataset("DRIVE", label_sources=[pattern])) == 2

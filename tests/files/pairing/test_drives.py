@@ -42,7 +42,7 @@ def write(*names):
 def test_labels_on_another_drive_are_paired_and_read():
     write("drive_d/hall/1.jpg", "drive_d/road/1.jpg")
     masks = write("masks/hall/1.png", "masks/road/1.png")
-    dataset = FolderDataset(Path("drive_d").absolute(), label_places=[str(Path("masks").absolute())])
+    dataset = FolderDataset(Path("drive_d").absolute(), label_sources=[str(Path("masks").absolute())])
     assert [list(files) for files in dataset.label_files] == [[mask] for mask in masks]
     labels = find_labels(dataset.image_files, [str(Path("masks").absolute())])
     decision = decide(labels, Path("drive_d"), read_image=lambda _: np.zeros((16, 24, 3), np.uint8))

@@ -55,7 +55,7 @@ def find_pairs(names, task, given, *sources):
     """Return the files of each image that has some."""
     if task in ("images", "videos"):
         dataset = FolderDataset(
-            Path(given), label_places=sources, flow_paths=[] if task == "videos" else None
+            Path(given), label_sources=sources, flow_paths=[] if task == "videos" else None
         )
         images, files = dataset.image_files, dataset.label_files
     elif task in ("within", "frames"):

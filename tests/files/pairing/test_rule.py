@@ -54,7 +54,7 @@ def pair_frames(frames, files):
     pairs = pair_files(
         frames, [CandidateFile("depth" / file) for file in files], are_labels=False, by_order=True
     )
-    found = [Path(pairs[frame].claims[0].file.name) if frame in pairs else None for frame in frames]
+    found = [Path(pairs[frame].candidates[0].file.name) if frame in pairs else None for frame in frames]
     return found, {match.rule for match in pairs.values()}
 
 
@@ -388,8 +388,8 @@ def test_an_image_gets_the_same_ground_truth_alone_as_among_others(dataset):
 def test_the_work_grows_linearly_with_the_number_of_scenes():
     def measure(n_scenes):
         images = [Path(f"rgb/scene{idx}/cam_{n}.jpg") for idx in range(n_scenes) for n in range(2)]
-        claims = [CandidateFile(Path(f"depth/scene{2 * idx}/zed_0.png")) for idx in range(n_scenes)]
-        pairs, n_calls = count_calls(pair_files, images, claims, are_labels=False, by_order=True)
+        candidates = [CandidateFile(Path(f"depth/scene{2 * idx}/zed_0.png")) for idx in range(n_scenes)]
+        pairs, n_calls = count_calls(pair_files, images, candidates, are_labels=False, by_order=True)
         assert len(pairs) == n_scenes // 2
         return n_calls
 

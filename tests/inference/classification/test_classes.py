@@ -40,7 +40,7 @@ def save(path, content):
 
 
 def read_classes(labels=(), **options):
-    return find_classes(FolderDataset(Path(), label_places=labels), **options)
+    return find_classes(FolderDataset(Path(), label_sources=labels), **options)
 
 
 def feature(points, **properties):

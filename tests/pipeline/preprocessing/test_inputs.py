@@ -46,7 +46,7 @@ def test_invalid_pixels_never_reach_the_networks(tmp_path_factory, seed, dtype, 
         (root / "depth").mkdir()
         Image.fromarray(depth).save(root / "depth/a.tif")
         Image.fromarray(np.uint8(rows // 8)).save(root / "a.png")
-        dataset = FolderDataset(root, channels={"places": [str(root / "depth")]})
+        dataset = FolderDataset(root, channels={"sources": [str(root / "depth")]})
 
         for pictures, each in ((whole, None), (masked, mask)):
             sources = Sources(root / "a.tif", mask=each, extra=dataset.extras[0])

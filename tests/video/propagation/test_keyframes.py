@@ -34,12 +34,12 @@ def only(*labels):
     return MASK * np.isin(MASK, labels)
 
 
-def read(places=(str(FOLDER),), n_frames=8, ignore_label=None, video=VIDEO, corrections=None, **options):
+def read(sources=(str(FOLDER),), n_frames=8, ignore_label=None, video=VIDEO, corrections=None, **options):
     """Return the annotated frames as they are written."""
     if corrections is not None:
-        options["corrections"] = find_corrections(corrections, places, video, n_frames)
+        options["corrections"] = find_corrections(corrections, sources, video, n_frames)
         corrections = options["corrections"].values()
-    labels = find_frame_labels(places, video, n_frames, corrections)
+    labels = find_frame_labels(sources, video, n_frames, corrections)
     keyframes = read_keyframes(labels, name_frames(video, n_frames), MASK.shape, ignore_label, **options)
     return {idx: keyframes.to_image(mask) for idx, mask in keyframes.masks.items()}
 
