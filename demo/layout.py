@@ -101,7 +101,7 @@ class Widgets:
         # `events.js` finds widgets by their IDs. It fills in `event`, and presses `mark` to send a click.
         self.event = gr.JSON(visible=False)
         self.mark = gr.Button(visible="hidden", elem_id="mark")
-        self.reopened = gr.JSON(visible=False)  # A new value puts the earlier `files` back.
+        self.reopened = gr.JSON(visible=False, elem_id="reopened")  # A new value restores the `files`.
         self.banner = gr.HTML(padding=False, elem_id="banner")  # It stays at the top of the window.
         self.title = gr.Markdown(_TITLE)
         with gr.Row():
