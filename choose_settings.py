@@ -101,7 +101,7 @@ def build_parser() -> argparse.ArgumentParser:
         "--data_root",
         type=Path,
         help="use your own images with ground truth, from a folder, a zip file or a table of samples "
-        "(CSV); if it has split folders, only val is used",
+        "(CSV); if it has splits, only val is used",
     )
     cli.add_shared(data, "davis_root")
     cli.add_shared(parser, *cli.FOLDER_OPTIONS, "davis_optflow_folder", "optflow_method", "device")

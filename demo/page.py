@@ -36,9 +36,7 @@ from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
 
 Values = dict[Any, Any]  # The values of widgets by widget, as Gradio passes them in and out.
-REJECTION = (
-    "rejection"  # The key in `Values` of the reason why an upload was replaced with the earlier files.
-)
+REJECTION = "rejection"  # Under this key, `Values` says why an upload was replaced with the earlier files.
 EXPECTED_ERRORS = InputError, MemoryError, RuntimeError  # PyTorch reports a lack of memory as RuntimeError.
 
 
@@ -151,24 +149,21 @@ class Page:
 
     def _show_result(self, visitor: Visitor, values: Values) -> Values:
         """Show an image. If a setting or another file cannot be used, its objects are shown without it."""
-        upload = values[self.widgets.image]
-        marks, changes = visitor.marks.of(upload and upload["path"]), dict[Any, Any]()
+        upload, level = values[self.widgets.image], self.widgets.level
+        marks = visitor.marks.of(upload and upload["path"])
+        changes: Values = {}
         self._keep_uploads(visitor, values, marks.file)
         if marks.file is None:
             return self._show_message("Upload an image or a video.", keeps_picture=False)
         try:
             settings, shown = self._read_settings(values, marks), visitor.shown
-            keeps_level = shown is not None and (shown.image, shown.n_spixels) == (
-                marks.file,
-                settings.n_spixels,
-            )
+            count = settings.n_spixels
+            keeps_level = shown is not None and (shown.image, shown.n_spixels) == (marks.file, count)
             output = self._read_output(values, marks, settings, keeps_level=keeps_level)
             regions, warnings = self.segment(settings)
             if not keeps_level:
-                changes[self.widgets.level] = self.gr.update(
-                    maximum=settings.n_spixels, value=settings.n_spixels
-                )
-                values[self.widgets.level] = settings.n_spixels
+                changes[level] = self.gr.update(maximum=count, value=count)
+                values[level] = count
             visitor.show(settings)
             visitor.typed_paths |= self._typed_paths(values, settings.image, settings.weights)
             changes |= self._show(visitor, values, settings, marks, output, regions)
@@ -182,17 +177,14 @@ class Page:
         settings = visitor.shown
         if settings is None or settings.image != marks.file:
             settings = Settings(marks.file, None, self.weights[RGB], self.widgets.count.value, 1, None, ())
-        output = Output(
-            CUTOUT if marks.names else OVERLAY, settings.n_spixels, OVERLAYS[0], COLORS[0], None, ""
-        )
+        kind = CUTOUT if marks.names else OVERLAY
+        output = Output(kind, settings.n_spixels, OVERLAYS[0], COLORS[0], None, "")
         try:
-            return {
-                self.widgets.picture: self._draw(visitor, settings, marks, output, self.segment(settings)[0])[
-                    0
-                ]
-            }
+            regions, _ = self.segment(settings)
+            picture, _ = self._draw(visitor, settings, marks, output, regions)
         except EXPECTED_ERRORS:  # The image itself is the problem, for example because it is tiny.
             return {} if settings is visitor.shown else {self.widgets.picture: None}
+        return {self.widgets.picture: picture}
 
     def _find_problem(self, visitor: Visitor, widget: Any, path: str) -> str:
         """Return why an uploaded image or video cannot be opened, or an empty text."""
@@ -235,19 +227,16 @@ class Page:
     def _show_download(self, file: Path, fingerprint: str, **details: Any) -> Values:
         """Offer a file. `unsaved.js` gets the fingerprint of its objects, and the `details`."""
         button = self.gr.update(label=f"Download {file.name}", value=file, interactive=True)
-        return {
-            self.widgets.download: button,
-            self.widgets.offered: json.dumps({"work": fingerprint, **details}),
-        }
+        offered = json.dumps({"work": fingerprint, **details})
+        return {self.widgets.download: button, self.widgets.offered: offered}
 
     def _describe_request(self, values: Values) -> dict[str, Any]:
         """Return the values on which the download of an image depends, as the browser can read them."""
         widgets = self.widgets
         numbers = {widget.elem_id: values[widget] for widget in widgets.numbers}
         numbers["level"] = min(numbers["level"], numbers["count"])
-        choices = [
-            each["path"] if isinstance(each, dict) else each for each in map(values.get, widgets.choices)
-        ]
+        chosen = map(values.get, widgets.choices)
+        choices = [each["path"] if isinstance(each, dict) else each for each in chosen]
         return {"kind": values[widgets.kind], "numbers": numbers, "choices": choices}
 
     def _show_error(self, error: Exception) -> Values:
@@ -293,11 +282,8 @@ class Page:
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
         fingerprint = "" if output.kind in SUPERPIXELS else marks.fingerprint
-        details = self._describe_request(values)
-        download = self._show_download(
-            file, fingerprint, saves=saves_work(output.kind, marks.names), **details
-        )
-        return download | {
+        details = self._describe_request(values) | {"saves": saves_work(output.kind, marks.names)}
+        return self._show_download(file, fingerprint, **details) | {
             widgets.picture: picture,
             widgets.text: ", ".join([*notes, *marks.names]),
             widgets.command: build_command(settings, marks, output, file.name, typed),

@@ -26,16 +26,14 @@ class VideoPage(Page):
 
     def edit(self, visitor: Visitor, values: Values, edit: Edit) -> Values:
         """Apply an edit. If it undoes or redoes a click in a video, go to the frame of that click."""
-        before, changes, after = visitor.marks, super().edit(visitor, values, edit), visitor.marks
+        before = visitor.marks
+        changes = super().edit(visitor, values, edit)
+        after = visitor.marks
         is_redone = before.undone is not None and before.undone[1].clicks is after.clicks
         shorter, longer = (before.clicks, after.clicks) if is_redone else (after.clicks, before.clicks)
         is_step = before.file == after.file and longer and shorter == longer[:-1]
-        if (
-            is_step
-            and self._find_video(visitor, values)
-            and longer[-1].kind in MODES
-            and not longer[-1].found
-        ):
+        is_own_click = is_step and longer[-1].kind in MODES and not longer[-1].found
+        if is_own_click and self._find_video(visitor, values):
             changes[self.widgets.frame] = longer[-1].frame
         return changes
 

@@ -41,8 +41,8 @@ def add_options(
     data.add_argument(
         "--data_root",
         type=Path,
-        help="train on your own images with ground truth, from a folder or zip file; a test folder "
-        "is skipped",
+        help="train on your own images with ground truth, from a folder, a zip file or a table of samples "
+        "(CSV); a test split is skipped",
     )
     add_shared(data, *FOLDER_OPTIONS)
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""Check the ground truth before training or classifying, and measure the size of its objects."""
+"""Check the ground truth before it is used, and measure the size of its objects."""
 
 import logging
 import math
@@ -11,7 +11,8 @@ from scipy.ndimage import gaussian_gradient_magnitude, maximum_filter, minimum_f
 from skimage.measure import label
 from skimage.segmentation import clear_border, find_boundaries
 
-from lib.datasets.base import FileDataset, check_image
+from lib.datasets.base import FileDataset, SegmentedImage, check_image
+from lib.datasets.folder import FolderDataset
 from lib.files.images import is_image, read_image_shape
 from lib.pipeline.preprocessing.resampling import fill_holes
 from lib.runtime.defaults import VOID
@@ -64,50 +65,79 @@ def has_objects(dataset: FileDataset) -> bool:
     return any(_has_two_labels(labels) for image in images for labels in image.annotations)
 
 
+def reject_strokes(*datasets: FolderDataset) -> None:
+    """Raise an InputError if the ground truth consists of strokes, unless an option states their meaning.
+
+    Wide shapes pass, because they may be complete masks of objects that differ only in texture or motion.
+    """
+    if any(each.ignore_label is not None or each.background is not None for each in datasets):
+        return
+    n_with_objects, scribbled = 0, []
+    for dataset in datasets:
+        for idx in _sample_indices(dataset):
+            # Most masks pass by their shape alone, so the flow and the extra channels are read later.
+            labels = dataset.read(dataset.image_files[idx], dataset.label_files[idx]).annotations[0]
+            if _has_two_labels(labels):
+                n_with_objects += 1
+                background, is_object = _find_objects(labels)
+                if _are_strokes(is_object) and _is_scribbled(image := dataset[idx], background, is_object):
+                    scribbled.append((image.name, background))
+    if len(scribbled) > _MAX_SCRIBBLED_FRACTION * n_with_objects:
+        text = _describe_scribbles(*scribbled[0])
+        raise InputError(f"{text}; if the masks are complete, give it an unused label such as -1")
+
+
 def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
     """Warn of doubtful ground truth in a sample of each dataset.
 
     Returns the largest mean area of superpixels, in pixels, at which the objects of a typical image are
-    resolved, and whether unlabeled pixels seem to count as a class. For strokes, that raises an
-    InputError, unless an option states what the labels mean.
+    resolved, and whether unlabeled pixels seem to count as a class.
     """
     spixel_areas, scribbled = [], []  # of the images with objects
-    n_with_strokes = 0
     for name, dataset in datasets.items():
-        indices, empty = range(0, len(dataset), math.ceil(len(dataset) / _N_SURVEYED)), []
+        indices, empty = _sample_indices(dataset), []
         for image in map(dataset.__getitem__, indices):
             labels = image.annotations[0]
             if not _has_two_labels(labels):
                 empty.append(image.name)
                 continue
-            values, counts = np.unique(labels[labels != VOID], return_counts=True)
-            background = int(values[counts.argmax()])
-            is_object = (labels != background) & (labels != VOID)
+            background, is_object = _find_objects(labels)
             spixel_areas.append(_resolving_area(labels, is_object))
-            extra = [] if image.extra is None else [fill_holes(image.extra)]
-            is_background = labels == background
-            if all(_are_samples(is_object, is_background, each) for each in (image.image_rgb, *extra)):
+            if _is_scribbled(image, background, is_object):
                 scribbled.append((image.name, background))
-                n_with_strokes += _are_strokes(is_object)
         if empty:
             text = "%d of %d checked images in %s have no object, such as %s; check their ground truth"
             logger.warning(text, len(empty), len(indices), name, empty[0])
     is_sparse = len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(spixel_areas)
     if is_sparse:
-        name, unlabeled = scribbled[0]
-        text = (
-            f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
-            f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
-            f"{unlabeled}"
-        )
-        options = (
-            getattr(each, key, None) for each in datasets.values() for key in ("ignore_label", "background")
-        )
-        # Wide shapes may also be complete masks of objects that differ only in their texture or motion.
-        if 2 * n_with_strokes > len(scribbled) and all(option is None for option in options):
-            raise InputError(f"{text}; if the masks are complete, give it an unused label such as -1")
-        logger.warning("%s", text)
+        logger.warning("%s", _describe_scribbles(*scribbled[0]))
     return statistics.median(spixel_areas or [math.inf]), is_sparse
+
+
+def _sample_indices(dataset: FileDataset) -> range:
+    return range(0, len(dataset), math.ceil(len(dataset) / _N_SURVEYED))
+
+
+def _find_objects(labels: np.ndarray) -> tuple[int, np.ndarray]:
+    """Return the most frequent label, which is the background, and the pixels (H, W) of all others."""
+    values, counts = np.unique(labels[labels != VOID], return_counts=True)
+    background = int(values[counts.argmax()])
+    return background, (labels != background) & (labels != VOID)
+
+
+def _is_scribbled(image: SegmentedImage, background: int, is_object: np.ndarray) -> bool:
+    """Return True if the objects ignore the edges of the image and of any extra channels."""
+    is_background = image.annotations[0] == background
+    extra = [] if image.extra is None else [fill_holes(image.extra)]
+    return all(_are_samples(is_object, is_background, each) for each in (image.image_rgb, *extra))
+
+
+def _describe_scribbles(name: str, unlabeled: int) -> str:
+    return (
+        f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
+        f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
+        f"{unlabeled}"
+    )
 
 
 def _has_two_labels(labels: np.ndarray) -> bool:

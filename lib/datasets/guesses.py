@@ -123,9 +123,8 @@ def _describe_objects(image: Annotated) -> tuple[np.ndarray, np.ndarray]:
     # A table or a wall may be annotated too. Unlike an object on it, it spans most of the image.
     objects = [each for each in segments if np.divide(each.image.shape, image.labels.shape).max() < _MAX_SPAN]
     objects = sorted(objects, key=lambda each: -each.area)[:_N_OBJECTS]
-    return np.array([each.area for each in objects]), np.reshape(
-        [each.intensity_mean for each in objects], (-1, 3)
-    )
+    colors = np.reshape([each.intensity_mean for each in objects], (-1, 3))
+    return np.array([each.area for each in objects]), colors
 
 
 def _first_split(path: Path) -> str:

@@ -28,9 +28,8 @@ class Output(NamedTuple):
     path: Path
     parameter: str  # with which the user chooses the path
     overwrite: bool = False
-    kind: str = (
-        SUPERPIXELS  # One command does not replace the results of another. It names a GeoPackage layer.
-    )
+    # One command does not replace the results of another. In a GeoPackage, the kind is the name of the layer.
+    kind: str = SUPERPIXELS
     known: Container[int] = ()  # the checksums of files whose content is part of the new result
     trusts_seal: bool = True  # False for manual work, which a rerun does not reproduce
 

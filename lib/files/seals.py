@@ -18,9 +18,8 @@ UNMARKED_SEAL = "superpixels seal 00000000"  # lacks the mark of `read_mark`, so
 SUPERPIXELS = "superpixels"  # the kind of the results of the inference scripts
 
 _PNG_CHUNK = b"ssNS"  # a private chunk, whose last capital tells editors to drop it
-_BLANKS = (
-    32 * b" "
-)  # A header that admits no further key holds one bit in each space or tab before its brace.
+# A header that admits no further key holds one bit in each space or tab before its closing brace.
+_BLANKS = 32 * b" "
 _TEXT_SEAL = rb"superpixels seal ([0-9a-f]{8})"
 _SEALS = {
     ".png": rb"\0\0\0\x04" + _PNG_CHUNK + rb"(.{8})",

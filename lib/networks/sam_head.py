@@ -27,7 +27,7 @@ ALIGNMENT = 32  # The position embedding of the encoder repeats after this many 
 
 _BLOCKS_PER_STAGE = [1, 2, 7]  # The fourth stage is dropped, because it does not improve the superpixels.
 _PREFIX = "vision_encoder.backbone."  # of the encoder's weights in the checkpoint of SAM 2.1
-_INSTALL = 'the accurate models need transformers; run pip install ".[accurate]" in the clone, or use fast'
+_INSTALL = "the accurate models need the extra [accurate]: pip install transformers; or use fast"
 
 _loading = Lock()  # The threads that segment a folder must not each load an encoder.
 

@@ -37,10 +37,8 @@ _MIN_JUDGED_AREA, _MIN_JUDGED_SPEED, _MIN_CONTRADICTION = 0.01, 1, 5
 # A Lucas-Kanade estimate on frames of this longer side must leave less than this fraction of that error. On
 # DAVIS 2016 and SBI2015, it does for 1 of 1,400 correct flows, and for most flows of other videos.
 _ESTIMATED_SIDE, _MAX_ESTIMATED_RATIO = 240, 0.55
-_COARSE_SIZE, _MIN_CORRELATION = (
-    (16, 12),
-    0.5,
-)  # Frames of one scene correlate more, at this width and height.
+# At this width and height, the frames of one scene correlate more than this.
+_COARSE_SIZE, _MIN_CORRELATION = (16, 12), 0.5
 
 FramePair = tuple[np.ndarray, np.ndarray, np.ndarray]  # a flow, its frame, and the frame that it leads to
 

@@ -268,3 +268,17 @@ def test_bad_options(base_argv, base_weights, composite_weights, tmp_path, capsy
     names = {"weights": base_weights, "composite": composite_weights, "tmp": tmp_path}
     error = fails_with(eval_base_model.main, [*base_argv, *(text.format(**names) for text in argv)], capsys)
     assert re.search(expected.format(**names), error)
+
+
+def test_scribbles_are_not_scored_as_complete_masks(tmp_path, capsys):
+    image_rgb = make_quadrants(120, 160)[0]
+    strokes = np.zeros((120, 160), np.uint8)
+    strokes[20:22, 10:60], strokes[90:92, 100:150] = 1, 2
+    noisy = image_rgb + np.random.default_rng(0).normal(0, 5, image_rgb.shape)
+    for folder, pixels in ("images", np.uint8(noisy.clip(0, 255))), ("masks", strokes):
+        (tmp_path / folder).mkdir()
+        Image.fromarray(pixels).save(tmp_path / folder / "a.png")
+    argv = [f"--data_root={tmp_path}", "--base_model_weights=none", "--nspix=12", "--metrics=asa"]
+    assert "give --ignore_label 0" in fails_with(eval_base_model.main, argv, capsys)
+    ((row,),) = eval_base_model.main([*argv, "--ignore_label=0"]).values()
+    assert row["asa"] == 1

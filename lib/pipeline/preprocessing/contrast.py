@@ -44,9 +44,8 @@ def join_contrasts(parts: Iterable[tuple[Contrast, ...]]) -> tuple[Contrast, ...
     """Return the contrast of several frames or tiles together, whose range includes all of theirs."""
     joined = []
     for of_band in zip(*filter(None, parts), strict=False):
-        lows, highs, *others, margins, scene_lows, scene_highs, clean_lows, clean_highs = zip(
-            *of_band, strict=True
-        )
+        fields = zip(*of_band, strict=True)
+        lows, highs, *others, margins, scene_lows, scene_highs, clean_lows, clean_highs = fields
         scene = float(np.mean(margins)), min(scene_lows), max(scene_highs), min(clean_lows), max(clean_highs)
         joined.append(Contrast._make([min(lows), max(highs), *np.median(others, axis=1).tolist(), *scene]))
     return tuple(joined)

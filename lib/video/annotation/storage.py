@@ -181,9 +181,7 @@ def _restore_masks(files: list[Path], reader: MaskReader) -> list[Runs]:
             )
         masks[idx] = Runs.encode(mask * np.isin(mask, labels) if unedited else mask)
     if changed := sorted(masks.keys() - unedited.keys()):
-        text = (
-            "%s was changed, and its folder has no copy of the earlier mask, so the change may not propagate"
-        )
+        text = "%s was changed, and no copy of the earlier mask exists, so the change may not propagate"
         logger.warning(text, files[changed[0]])
     return [masks[idx] for idx in range(len(files))]
 
