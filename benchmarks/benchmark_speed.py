@@ -31,8 +31,6 @@ COMMANDS = {
     "start": "segment.py --version",
     "image": "segment.py frames/00000.jpg --out out.png",
     "folder": "segment.py frames --out out",
-    "accurate image": "segment.py frames/00000.jpg --base_model_weights accurate --out out.png",
-    "accurate flow": "segment.py clip.mp4 --flow --comp_model_weights accurate_flow --out out.mp4",
     "RGB-D": "segment.py frames --extra depth --out out",
     "video": "segment.py clip.mp4 --out out.mp4",
     "flow": "segment.py clip.mp4 --flow --out out.mp4",
@@ -42,7 +40,11 @@ COMMANDS = {
     "propagation": "propagate_masks.py clip.mp4 --labels labels/00000.png",
     "classification": "classify_superpixels.py frames --data_root frames --labels labels",
     "evaluation": "eval_base_model.py --data_root frames --labels labels --nspix 200 --nworkers 0",
+    "comparison": "eval_base_model.py --data_root samples.csv --nspix 100 200 --compare grid --out_dir out",
     "training step": "train_base_model.py --data_root frames --labels labels --train_iter 1 --nworkers 0",
+    "accurate image": "segment.py frames/00000.jpg --base_model_weights accurate --out out.png",
+    "accurate flow": "segment.py clip.mp4 --flow --comp_model_weights accurate_flow --out out.mp4",
+    "head training step": "train_head.py --data_root samples.csv --train_iter 1 --nworkers 0",
 }
 PRELUDE = """
 from glob import glob
@@ -53,33 +55,45 @@ from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation
 load = Segmenter.from_checkpoint
 read = lambda folder: (np.array(Image.open(file)) for file in sorted(glob(f"{folder}/*")))
 image = next(read("frames"))
+
+def segment_frames(flow):
+    frames = list(read("frames"))
+    for each, *around in zip(frames, [None, *frames], [*frames[1:], None]):
+        flow(each, 200, neighbors=around)
+
+def click_ten_times(segmenter):
+    selector = segmenter(image, 200).selector()
+    for point in np.linspace(0.1, 0.9, 10)[:, None] * image.shape[:2]:
+        selector.add(point.astype(int))
 """
 PROGRAMS = {
     "start": "load()",
     "image": "load()(image, 200)",
     "folder": "rgb = load()\nfor each in read('frames'): rgb(each, 200)",
-    "accurate image": "load('accurate')(image, 200)",
     "RGB-D": "rgb = load()\n"
     "for each, depth in zip(read('frames'), read('depth')): rgb(each, 200, extra=depth)",
-    "flow": "flow, frames = load('fast_flow'), list(read('frames'))\n"
-    "for each, *around in zip(frames, [None, *frames], [*frames[1:], None]):\n"
-    "    flow(each, 200, neighbors=around)",
+    "flow": "segment_frames(load('fast_flow'))",
     "tracking": "tracker = Tracker(load('fast_flow'), 200)\nfor each in read('frames'): tracker(each)",
     "supervoxels": "VideoGraph(load('fast_flow'), 'clip.mp4').supervoxels(200)",
     "moving objects": "work = VideoAnnotation(load('fast_flow'), 'clip.mp4')\n"
     "work.add_moving_objects()\nwork.save('out')",
     "propagation": "work = VideoAnnotation(load('fast_flow'), 'clip.mp4')\n"
     "work.add_mask(0, next(read('labels')) > 0, 1)\nwork.save('out')",
-    "ten clicks": "selector = load()(image, 200).selector()\n"
-    "for point in np.linspace(0.1, 0.9, 10)[:, None] * image.shape[:2]: selector.add(point.astype(int))",
+    "ten clicks": "click_ten_times(load())",
     "evaluation": "from ssn_superpixels.lib.metrics import score_label_maps\nrgb = load()\n"
     "for each, truth in zip(read('frames'), read('labels')):\n"
     "    score_label_maps([rgb(each, 200).labels], each, [truth], ['asa', 'boundary_recall'])",
     "training step": "images = torch.tensor(image).movedim(-1, 0)[None] / 255\n"
     "assignment = SuperpixelLayer.from_checkpoint()(images, 200).assignment\n"
     "(assignment.reconstruct(images) - images).square().mean().backward()",
+    "accurate image": "load('accurate')(image, 200)",
+    "accurate flow": "segment_frames(load('accurate_flow'))",
+    "accurate clicks": "click_ten_times(load('accurate'))",
 }
-VISITS = "start", "moving objects", "propagation", "ten clicks"  # of demo_visit.py
+VISITS = {  # the arguments of demo_visit.py
+    **{name: [name] for name in ("start", "moving objects", "propagation", "ten clicks")},
+    "accurate clicks": ["ten clicks", "--comp_model_weights=accurate_flow"],
+}
 # On Linux, a process inherits the peak memory of its parent, so this small one starts and measures each task.
 LAUNCHER = """
 import resource, subprocess, sys, time
@@ -100,7 +114,7 @@ class Result(NamedTuple):
 
 
 def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path) -> None:
-    """Write the folders `frames`, `depth` and `labels`, and the frames as `clip.mp4`."""
+    """Write the folders `frames`, `depth` and `labels`, the table `samples.csv`, and `clip.mp4`."""
     for name in ("frames", "depth", "labels"):
         (root / name).mkdir()
     for idx, image_rgb in enumerate(frames):
@@ -109,6 +123,8 @@ def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path
         image.save(root / "frames" / f"{idx:05}.jpg", quality=95)
         Image.fromarray(20 * gray.astype(np.uint16) + 500).save(root / "depth" / f"{idx:05}.png")
         Image.fromarray(np.uint8(gray > np.quantile(gray, 0.8))).save(root / "labels" / f"{idx:05}.png")
+    rows = [f"frames/{idx:05}.jpg,labels/{idx:05}.png" for idx in range(len(frames))]
+    (root / "samples.csv").write_text("\n".join(["image,ground_truth", *rows]))
     clip = open_video(root / "frames")
     with encode_video(root / "clip.mp4", size[::-1], clip) as append:
         for image_rgb in clip.read():
@@ -142,7 +158,8 @@ def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result
         for name, line in COMMANDS.items()
     }
     tasks |= {(name, "Python"): ["-c", PRELUDE + program] for name, program in PROGRAMS.items()}
-    tasks |= {(name, "web demo"): ["-m", "benchmarks.demo_visit", "clip.mp4", name] for name in VISITS}
+    visit = "-m", "benchmarks.demo_visit", "clip.mp4"
+    tasks |= {(name, "web demo"): [*visit, *arguments] for name, arguments in VISITS.items()}
     frames, results = list(islice(open_video(args.video).read(), args.n_frames)), {}
     print("task,interface,size,seconds,processor_seconds,gigabytes")
     for size, pixels in SIZES.items():

@@ -56,11 +56,12 @@ TASKS: dict[str, Callable[[Page], None]] = {
 }
 
 
-def main(video: str, task: str) -> None:
+def main(video: str, task: str, *options: str) -> None:
+    """Carry out a task. The `options` are passed on to demo_app.py."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    command = [sys.executable, str(_SCRIPT), f"--video={video}", f"--port={port}"]
+    command = [sys.executable, str(_SCRIPT), f"--video={video}", f"--port={port}", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server, sync_playwright() as driver:
         try:
             if server.stdout is None or not server.stdout.readline():  # The first line is the address.
