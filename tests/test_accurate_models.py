@@ -269,3 +269,10 @@ def test_the_shortened_encoder_gives_the_stages_of_sam_2(pretrained_encoder):
         expected = sam.vision_encoder.backbone(image).intermediate_hidden_states
     found = sam_head.load_encoder(torch.device("cpu"))(image).intermediate_hidden_states
     torch.testing.assert_close(found, expected[:3], atol=1e-3, rtol=1e-3)
+
+
+def test_both_forms_of_the_attention_agree():
+    query, key, value = torch.randn(3, 2, 4, 50, 24, generator=torch.Generator().manual_seed(0))
+    expected, _ = sam_head._attend(None, query, key, value, scaling=0.3)
+    found, _ = sam_head._attend(None, query.bfloat16(), key.bfloat16(), value.bfloat16(), scaling=0.3)
+    torch.testing.assert_close(found.float(), expected, atol=0.05, rtol=0)

@@ -139,12 +139,35 @@ def build_encoder(blocks_per_stage: list[int]) -> nn.Module:
     config = transformers.Sam2HieraDetConfig(
         blocks_per_stage=blocks_per_stage, attn_implementation="ssn_superpixels"
     )
-    return transformers.Sam2HieraDetModel(config).requires_grad_(False).eval()
+    encoder = transformers.Sam2HieraDetModel(config)
+    for layer in encoder.modules():
+        if type(layer) is nn.Linear:
+            layer.__class__ = _PointwiseConv
+    return encoder.requires_grad_(False).eval()
+
+
+class _PointwiseConv(nn.Linear):
+    """A linear layer that runs as a 1x1 convolution on a CPU.
+
+    PyTorch gives convolutions to oneDNN, and products to MKL. On an AMD EPYC, the former is twice as fast,
+    which saves a third of the time of the encoder.
+    """
+
+    def forward(self, x: Tensor) -> Tensor:
+        if x.device.type != "cpu":
+            return super().forward(x)
+        pixels = x.reshape(1, 1, -1, self.in_features).movedim(-1, 1)
+        # The dilation changes no value, but without it, PyTorch skips oneDNN in a single thread.
+        output = F.conv2d(pixels, self.weight[:, :, None, None], self.bias, dilation=2)
+        return output.movedim(1, -1).reshape(*x.shape[:-1], self.out_features)
 
 
 def _attend(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *, scaling: float, **_: Any
 ) -> tuple[Tensor, None]:
-    """Compute attention by plain products. In bfloat16 on a CPU, the fused kernel takes twice as long."""
-    weights = ((scaling * query) @ key.mT).softmax(dim=-1)
-    return (weights @ value).transpose(1, 2), None
+    """Compute attention. In bfloat16 on a CPU, plain products take half as long as the fused kernel."""
+    if query.device.type == "cpu" and query.dtype == torch.bfloat16:
+        output = ((scaling * query) @ key.mT).softmax(dim=-1) @ value
+    else:
+        output = F.scaled_dot_product_attention(query, key, value, scale=scaling)
+    return output.transpose(1, 2), None
