@@ -344,6 +344,7 @@ def iou(mask, other):
     return np.sum(mask & other) / np.sum(mask | other)
 
 
+@pytest.mark.release
 def test_fast_clicks_on_two_touching_objects(page, tmp_path):
     """The upload has characters in its name that Gradio and the browser remove."""
     row, col = np.indices((120, 184))
@@ -386,6 +387,7 @@ def test_fast_clicks_on_two_touching_objects(page, tmp_path):
     browser.wait_for("200 superpixels, object 1")
 
 
+@pytest.mark.release
 def test_five_objects_take_at_most_two_mouse_clicks_each(page, tmp_path):
     """The count includes naming the objects, and choosing and downloading the file."""
     row, col = np.indices((160, 240))
@@ -456,6 +458,7 @@ def test_events_within_one_frame_keep_their_order(page):
     browser.wait_for_command(f"base {''.join(clicks)}--format")
 
 
+@pytest.mark.release
 def test_finished_objects_stay_when_the_settings_change(page, tmp_path):
     browser = Browser(page, 1366, 768)
     browser.click(0.4, 0.4)
@@ -485,6 +488,7 @@ def test_a_click_arrives_while_the_next_picture_loads(page):
         route.abort()
 
 
+@pytest.mark.release
 def test_a_picture_that_fails_to_load_takes_no_click_and_loads_again(page):
     browser = Browser(page, 1366, 768)
     browser.expect(browser.picture).to_have_js_property("naturalWidth", 1000)
@@ -564,6 +568,7 @@ def test_a_name_with_accents_is_drawn(page):
     assert len(visualizations) == 2
 
 
+@pytest.mark.release
 def test_a_small_object_on_a_phone(page, tmp_path):
     """It is selected in a zoomed view, and keeps its position in the whole image."""
     row, col = np.indices((360, 540))
@@ -779,6 +784,7 @@ def test_a_video_belongs_to_its_visitor(page, server_folder, tmp_path):
     wait_for_open_videos(0)
 
 
+@pytest.mark.release
 def test_a_dropped_connection_changes_nothing(context, tmp_path):
     """It drops before a request, and before the answers to an Undo, a stroke and a propagation arrive."""
     frames, truth = make_two_disks(4)

@@ -77,6 +77,7 @@ for use in ("function", "hub"):
 """
 
 
+@pytest.mark.release
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
 def test_the_networks_give_the_results_of_the_parent():
@@ -115,6 +116,7 @@ print(*work_in_child(), *work())
 """
 
 
+@pytest.mark.release
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs fork")
 def test_a_worker_keeps_the_threads_that_it_asks_for():

@@ -100,6 +100,7 @@ def advised_options(caplog):
     return shlex.split(caplog.messages[-2].rpartition(": python ")[2])[1:]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_two_masks_in_ten_frames_beat_the_initial_model(caplog):
     for idx, seed in enumerate([3, 2, 1, 0]):  # The first video is held out, and is hard for fast_flow.

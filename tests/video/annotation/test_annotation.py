@@ -247,6 +247,7 @@ EDITS = st.one_of(
 )
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @settings(max_examples=20, derandomize=True, deadline=None)
 @given(st.booleans(), st.lists(st.tuples(EDITS, st.booleans()), min_size=3, max_size=7))

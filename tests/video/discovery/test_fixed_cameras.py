@@ -144,6 +144,7 @@ def film_animals(floor, n_rows, n_cols, n_frames):
     return add_noise(np.where(truth, 50, floor)[..., None].repeat(3, axis=3)), truth
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("floor", "grid"),

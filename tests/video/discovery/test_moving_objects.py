@@ -117,6 +117,7 @@ def film_traffic(n_objects):
     )
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_passing_objects_get_their_own_labels_and_are_followed_only_while_they_are_visible(monkeypatch):
     frames, truth = film_traffic(4)
