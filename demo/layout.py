@@ -43,6 +43,7 @@ STYLE = """
 .gradio-container :is(.min_value, .max_value) { color: var(--body-text-color); }
 .result img, .source img { cursor: crosshair; }
 .upload .icon-wrap { display: none; }
+.upload td.download { width: 5.5em; min-width: 0; }
 .upload .wrap { font-size: 13px; }
 .warning textarea { font-size: 13px; background: rgb(255 170 0 / 20%); }
 .command textarea { font-family: monospace; font-size: 12px; }
