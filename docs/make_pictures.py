@@ -276,6 +276,8 @@ def make_accuracy_time() -> None:
     points = {}
     for row in rows:
         name = row["method"]
+        if "--precision" in name:  # Its label would cover that of the same model in float32.
+            continue
         if name in SHIPPED_WEIGHTS:
             name += " (ours)"
         elif abs(int(row["superpixels"]) / n_spixels - 1) > 0.05:  # ASA depends on the number
