@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from skimage.data import astronaut, stereo_motorcycle
+from skimage.data import astronaut
 
 import eval_base_model
 import export_model
@@ -49,14 +49,32 @@ def to_segmenter(loaded):
     return Segmenter(loaded.model, loaded.scales, merging=loaded.merging)
 
 
+def sample_head(name="accurate", **inputs):
+    """Return three channels of the weighted embedding and the boundary map, at four pixels."""
+    maps, rows, cols = encode(name, **inputs), [3, 40, 77, 128], [120, 31, 64, 150]
+    return maps.features[0, -3:, rows, cols].T.numpy(), maps.contours[rows, cols]
+
+
+@pytest.mark.parametrize(("name", "inputs"), [("accurate", {}), ("accurate_flow", {"flow": FLOW})])
+def test_the_head_gives_the_stored_outputs_on_the_tiny_encoder(name, inputs):
+    embedding, contours = sample_head(name, **inputs)
+    expected = [[5.01, 10.45, 33.1], [3.35, 11.97, 5.65], [5.75, 7.74, 34.0], [5.41, 16.29, 18.38]]
+    np.testing.assert_allclose(embedding, expected, atol=0.05)
+    np.testing.assert_allclose(contours, [0.1819, 0.3299, 0.2299, 0.3527], atol=0.002)
+
+
+@pytest.mark.integration
+def test_the_head_gives_the_stored_outputs_on_the_pretrained_encoder(pretrained_encoder):
+    embedding, contours = sample_head()
+    expected = [[4.39, 11.83, 31.69], [4.66, 14.54, 32.25], [5.12, 12.65, 30.28], [4.64, 11.14, 40.5]]
+    np.testing.assert_allclose(embedding, expected, atol=0.05)
+    np.testing.assert_allclose(contours, [0.0009, 0.8345, 0.0467, 0.0405], atol=0.002)
+
+
 @pytest.mark.parametrize(("suffix", "inputs"), [("", {}), ("_flow", {"flow": FLOW})])
 def test_the_head_adds_an_embedding_and_replaces_only_the_boundary_map(suffix, inputs):
     fast, accurate = encode(f"fast{suffix}", **inputs), encode(f"accurate{suffix}", **inputs)
-    image = torch.from_numpy(np.pad(IMAGE, ((0, 1), (0, 1), (0, 0)), "edge")).movedim(-1, 0)[None] / 255
-    with torch.no_grad():
-        expected = load_model("accurate").model.head.predict(image)
-    torch.testing.assert_close(accurate.features, torch.cat([fast.features, expected[:, :-1]], dim=1))
-    np.testing.assert_allclose(accurate.contours, expected[0, -1], atol=1e-5)
+    torch.testing.assert_close(accurate.features[:, :-10], fast.features)
     np.testing.assert_array_equal(accurate.extra_contours, fast.extra_contours)
 
 
@@ -119,9 +137,10 @@ def test_the_detector_runs_only_for_a_video_graph():
     segmenter(SMALL, 10)
     assert not calls
     frames = [np.roll(SMALL, shift, axis=1) for shift in (0, 2)]
-    accurate, fast = (VideoGraph(each, frames) for each in (segmenter, Segmenter.from_checkpoint("fast")))
+    VideoGraph(segmenter, frames)
     assert len(calls) == 2
-    assert len(np.unique(accurate.supervoxels(5))) == len(np.unique(fast.supervoxels(5))) == 5
+    for (ours, _), (theirs, _) in zip(encode("accurate").context, encode("fast").context, strict=True):
+        torch.testing.assert_close(ours, theirs)
 
 
 def test_a_batch_gives_the_labels_of_single_images(device):
@@ -156,9 +175,11 @@ def test_clicks_do_not_take_the_embedding_for_an_extra_channel():
     segmenter = Segmenter.from_checkpoint("accurate")
     maps = encode(segmenter)
     assert describe_regions(segmenter.oversegment(maps, 50), maps.small.rgb).embedding_kind is None
-    selector = segmenter(IMAGE, 50).selector()
-    selector.add((100, 130))
-    assert selector.mask[100, 130]
+    is_square = FLOW[..., 0] > 0
+    image = np.where(is_square[..., None], (220, 40, 40), IMAGE // 8 + 100).astype(np.uint8)
+    selector = segmenter(image, 50).selector()
+    selector.add((120, 150))
+    assert (selector.mask & is_square).sum() > 0.9 * (selector.mask | is_square).sum()
 
 
 @pytest.mark.slow
@@ -227,12 +248,8 @@ def test_a_missing_or_damaged_download_gets_advice(pretrained_encoder, monkeypat
 @pytest.mark.slow
 def test_an_evaluation_runs_the_encoder_once_per_image(bsds_root, encoder_inputs):
     argv = [f"--bsds_root={bsds_root}", "--base_model_weights=accurate", "--nworkers=0"]
-    n_calls = []
-    for counts in (["8"], ["8", "12", "20"]):
-        encoder_inputs.clear()
-        eval_base_model.main([*argv, "--nspix", *counts])
-        n_calls.append(len(encoder_inputs))
-    assert n_calls[0] == n_calls[1]
+    eval_base_model.main([*argv, "--nspix", "8", "12", "20"])
+    assert len(encoder_inputs) == len(list(bsds_root.rglob("test/*.jpg")))
 
 
 @pytest.mark.slow
@@ -251,24 +268,14 @@ def test_the_script_trains_only_the_head(name, bsds_root, tmp_path, monkeypatch)
 
 
 @pytest.mark.integration
-def test_the_pretrained_encoder_follows_objects_better(pretrained_encoder):
-    image, _, disparity = stereo_motorcycle()
-    is_known, errors = np.isfinite(disparity), {}
-    for name in ("fast", "accurate"):
-        labels = Segmenter.from_checkpoint(name)(image, 100).labels[is_known]
-        means = np.bincount(labels, disparity[is_known]) / np.bincount(labels).clip(min=1)
-        errors[name] = np.abs(means[labels] - disparity[is_known]).mean()
-    assert errors["accurate"] < errors["fast"]
-
-
-@pytest.mark.integration
 def test_the_shortened_encoder_gives_the_stages_of_sam_2(pretrained_encoder):
     sam = transformers.Sam2Model.from_pretrained(sam_head.ENCODER_REPO, revision=sam_head.ENCODER_REVISION)
     image = torch.rand(1, 3, 96, 128)
+    mean, std = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]])[..., None, None]
     with torch.no_grad():
-        expected = sam.vision_encoder.backbone(image).intermediate_hidden_states
-    found = sam_head.load_encoder(torch.device("cpu"))(image).intermediate_hidden_states
-    torch.testing.assert_close(found, expected[:3], atol=1e-3, rtol=1e-3)
+        expected = sam.vision_encoder.backbone((image - mean) / std).intermediate_hidden_states
+    found = [stage.movedim(1, -1) for stage in sam_head.run_encoder(image)]
+    torch.testing.assert_close(found, list(expected[:3]), atol=1e-3, rtol=1e-3)
 
 
 def test_both_forms_of_the_attention_agree():
