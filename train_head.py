@@ -1,6 +1,6 @@
 """Train the head of the accurate models on the frozen image encoder of SAM 2.1, and add it to a checkpoint.
 
-The head is `SamHead` in lib/networks/sam_head.py, and its losses are in `HeadTask` in lib/training/tasks.py.
+The head is `SamHead` in lib/networks/head.py, and its losses are in `HeadTask` in lib/training/tasks.py.
 """
 
 import argparse
@@ -12,7 +12,7 @@ from typing import Any
 from lib import cli
 from lib.checkpoints.weights import add_head, load_model
 from lib.cli.added_network import USAGE, add_options, check_options, train_and_add
-from lib.networks.sam_head import SamHead
+from lib.networks.head import SamHead
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 

@@ -17,7 +17,8 @@ import train_head
 from helpers import fails_with
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.interactive.regions import describe_regions
-from lib.networks import sam_head
+from lib.networks import head
+from lib.networks.head import SamHead
 from lib.pipeline.encoding import head_maps
 from lib.runtime.errors import RunError
 from lib.training.build_models import build_adapted_model, build_channel_composite
@@ -35,7 +36,7 @@ FLOW[80:160, 100:200] = 4
 def encoder_inputs():
     """The height and the width of each input of the encoder."""
     shapes = []
-    encoder = sam_head.load_encoder(torch.device("cpu"))
+    encoder = head.load_encoder(torch.device("cpu"))
     with encoder.register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape[2:]))):
         yield shapes
 
@@ -107,7 +108,7 @@ def test_the_input_of_the_head_is_aligned_with_the_downsampled_image(factor):
 
 def test_large_images_run_in_bounded_tiles_that_blend_without_a_seam(monkeypatch):
     monkeypatch.setattr(head_maps, "_MAX_TILE_SIDE", 160)
-    head, tiles = sam_head.SamHead(), []
+    head, tiles = SamHead(), []
 
     def predict(image_rgb):  # Like an embedding, the second channel differs between tiles.
         tiles.append(image_rgb.shape[2:])
@@ -151,7 +152,7 @@ def test_a_batch_gives_the_labels_of_single_images(device):
 
 
 def test_bfloat16_reaches_the_encoder():
-    encoder, dtypes = sam_head.load_encoder(torch.device("cpu")), []
+    encoder, dtypes = head.load_encoder(torch.device("cpu")), []
     with encoder.patch_embed.register_forward_hook(lambda _, __, output: dtypes.append(output.dtype)):
         for with_bfloat16 in (False, True):
             Segmenter.from_checkpoint("accurate", with_bfloat16=with_bfloat16)(SMALL, 10)
@@ -232,7 +233,7 @@ def test_a_missing_or_damaged_download_gets_advice(pretrained_encoder, monkeypat
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(
-        RunError, match=f"hf download facebook/sam2.1-hiera-tiny .* {sam_head.ENCODER_REVISION}"
+        RunError, match=f"hf download facebook/sam2.1-hiera-tiny .* {head.ENCODER_REVISION}"
     ):
         Segmenter.from_checkpoint("accurate")
 
@@ -269,17 +270,17 @@ def test_the_script_trains_only_the_head(name, bsds_root, tmp_path, monkeypatch)
 
 @pytest.mark.integration
 def test_the_shortened_encoder_gives_the_stages_of_sam_2(pretrained_encoder):
-    sam = transformers.Sam2Model.from_pretrained(sam_head.ENCODER_REPO, revision=sam_head.ENCODER_REVISION)
+    sam = transformers.Sam2Model.from_pretrained(head.ENCODER_REPO, revision=head.ENCODER_REVISION)
     image = torch.rand(1, 3, 96, 128)
     mean, std = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]])[..., None, None]
     with torch.no_grad():
         expected = sam.vision_encoder.backbone((image - mean) / std).intermediate_hidden_states
-    found = [stage.movedim(1, -1) for stage in sam_head.run_encoder(image)]
+    found = [stage.movedim(1, -1) for stage in head.run_encoder(image)]
     torch.testing.assert_close(found, list(expected[:3]), atol=1e-3, rtol=1e-3)
 
 
 def test_both_forms_of_the_attention_agree():
     query, key, value = torch.randn(3, 2, 4, 50, 24, generator=torch.Generator().manual_seed(0))
-    expected, _ = sam_head._attend(None, query, key, value, scaling=0.3)
-    found, _ = sam_head._attend(None, query.bfloat16(), key.bfloat16(), value.bfloat16(), scaling=0.3)
+    expected, _ = head._attend(None, query, key, value, scaling=0.3)
+    found, _ = head._attend(None, query.bfloat16(), key.bfloat16(), value.bfloat16(), scaling=0.3)
     torch.testing.assert_close(found.float(), expected, atol=0.05, rtol=0)

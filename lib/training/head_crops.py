@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lib.datasets.base import SegmentedImage, renumber
-from lib.networks.sam_head import STAGE_STRIDES, run_encoder
+from lib.networks.head import STAGE_STRIDES, run_encoder
 from lib.pipeline.preprocessing.image import as_batch
 from lib.runtime.defaults import VOID
 from lib.runtime.device import resolve_precision

@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.networks.sam_head import SamHead
+from lib.networks.head import SamHead
 from lib.pipeline.preprocessing.image import as_batch
 from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.device import allocate, to_device
