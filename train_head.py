@@ -1,6 +1,6 @@
-"""Train the head of the accurate models on the frozen image encoder of SAM 2.1, and add it to a checkpoint.
+"""Train the head of the accurate models on a frozen image encoder, and add it to a checkpoint.
 
-The head is `SamHead` in lib/networks/head.py, and its losses are in `HeadTask` in lib/training/tasks.py.
+The head is `Head` in lib/networks/head.py, and its losses are in `HeadTask` in lib/training/tasks.py.
 """
 
 import argparse
@@ -12,7 +12,8 @@ from typing import Any
 from lib import cli
 from lib.checkpoints.weights import add_head, load_model
 from lib.cli.added_network import USAGE, add_options, check_options, train_and_add
-from lib.networks.head import SamHead
+from lib.networks.head import Head
+from lib.runtime.defaults import DEFAULT_ENCODER
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
 
@@ -41,7 +42,12 @@ def main(argv: Sequence[str] | None = None) -> Path:
         raise InputError(f"--init_weights {args.init_weights} has no head; use accurate, for example")
     if args.train_iter == 0 and start is None:
         raise InputError("--train_iter 0 copies a head, so it needs --init_weights, such as accurate")
-    out = train_and_add(args, "head", lambda: add_head(loaded, start or SamHead()), RECIPE)
+    encoder = args.encoder or (start.encoder if start else DEFAULT_ENCODER)
+    if start and start.encoder != encoder:
+        raise InputError(
+            f"--encoder {encoder} contradicts {start.encoder} of --init_weights {args.init_weights}"
+        )
+    out = train_and_add(args, "head", lambda: add_head(loaded, start or Head(encoder)), RECIPE)
     logging.log(RESULT, "saved the model with its head to %s", out)
     return out
 
@@ -49,6 +55,12 @@ def main(argv: Sequence[str] | None = None) -> Path:
 def build_parser() -> argparse.ArgumentParser:
     parser = cli.Parser(__doc__, usage=USAGE, examples=EXAMPLES)
     add_options(parser, "head", without_init="its weights are random", n_steps=6000, out_dir="log_head")
+    parser.add_argument(
+        "--encoder",
+        metavar="NAME",
+        help="use this frozen encoder, such as one that you have added to lib/networks, see docs/method.md; "
+        f"default: that of --init_weights, else {DEFAULT_ENCODER}",
+    )
     return parser
 
 

@@ -56,6 +56,7 @@ def main(argv: Sequence[str] | None = None) -> Training:
         recipe,
         RunSettings(out_dir=args.out_dir, n_workers=preset["nworkers"]),
         torch.device("cpu"),
+        network="fusion",
         still_images=BSDSDataset(args.bsds_root, "train", "val"),
         resume=resume,
     )

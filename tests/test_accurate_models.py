@@ -2,6 +2,7 @@
 
 import pickle
 import sys
+from types import ModuleType
 
 import dask.array as da
 import numpy as np
@@ -17,9 +18,11 @@ import train_head
 from helpers import fails_with
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.interactive.regions import describe_regions
-from lib.networks import head
-from lib.networks.head import SamHead
+from lib.networks import sam
+from lib.networks.head import load_encoder, run_encoder
+from lib.networks.sam import SamEncoder
 from lib.pipeline.encoding import head_maps
+from lib.runtime.defaults import DEFAULT_ENCODER
 from lib.runtime.errors import RunError
 from lib.training.build_models import build_adapted_model, build_channel_composite
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, Tracker, VideoGraph, segment_in_tiles
@@ -36,7 +39,7 @@ FLOW[80:160, 100:200] = 4
 def encoder_inputs():
     """The height and the width of each input of the encoder."""
     shapes = []
-    encoder = head.load_encoder(torch.device("cpu"))
+    encoder = load_encoder(DEFAULT_ENCODER, torch.device("cpu"))
     with encoder.register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape[2:]))):
         yield shapes
 
@@ -108,20 +111,18 @@ def test_the_input_of_the_head_is_aligned_with_the_downsampled_image(factor):
 
 def test_large_images_run_in_bounded_tiles_that_blend_without_a_seam(monkeypatch):
     monkeypatch.setattr(head_maps, "_MAX_TILE_SIDE", 160)
-    head, tiles = SamHead(), []
+    tiles = []
 
-    def predict(image_rgb):  # Like an embedding, the second channel differs between tiles.
+    def predict(image_rgb):  # Like an embedding, the second output differs between tiles.
         tiles.append(image_rgb.shape[2:])
-        outputs = image_rgb[:, :1, ::2, ::2].repeat(1, head.N_FEATURES + 1, 1, 1)
-        outputs[:, 1] = len(tiles) % 2
-        return outputs
+        red = image_rgb[:, :1, ::2, ::2]
+        return red, torch.full_like(red, len(tiles) % 2)
 
-    monkeypatch.setattr(head, "predict", predict)
-    image = np.random.default_rng(0).random((322, 1000, 3), np.float32)
-    (outputs,) = head_maps.predict_in_tiles(head, [image], torch.device("cpu"))
+    image = torch.rand(1, 3, 322, 1000)
+    outputs = torch.cat(head_maps.predict_in_tiles(predict, image), dim=1)[0]
     assert len(tiles) == 10
     assert np.max(tiles) <= 320
-    np.testing.assert_allclose(outputs[0], image[::2, ::2, 0], atol=1e-6)
+    np.testing.assert_allclose(outputs[0], image[0, 0, ::2, ::2], atol=1e-6)
     assert max(outputs[1].diff(dim=axis).abs().max() for axis in (0, 1)) < 0.03
 
 
@@ -152,8 +153,10 @@ def test_a_batch_gives_the_labels_of_single_images(device):
 
 
 def test_bfloat16_reaches_the_encoder():
-    encoder, dtypes = head.load_encoder(torch.device("cpu")), []
-    with encoder.patch_embed.register_forward_hook(lambda _, __, output: dtypes.append(output.dtype)):
+    encoder, dtypes = load_encoder(DEFAULT_ENCODER, torch.device("cpu")), []
+    with encoder.backbone.patch_embed.register_forward_hook(
+        lambda _, __, output: dtypes.append(output.dtype)
+    ):
         for with_bfloat16 in (False, True):
             Segmenter.from_checkpoint("accurate", with_bfloat16=with_bfloat16)(SMALL, 10)
     assert dtypes == [torch.float32, torch.bfloat16]
@@ -210,9 +213,41 @@ def test_adapted_models_and_composites_keep_the_head():
         torch.testing.assert_close(maps.features[:, -10:], expected.features[:, -10:])
 
 
-def test_the_layer_and_the_export_name_fast(tmp_path, capsys):
-    with pytest.raises(InputError, match="use fast"):
-        SuperpixelLayer.from_checkpoint("accurate")
+def test_the_layer_trains_the_head_through_slic(device, tmp_path):
+    layer = SuperpixelLayer.from_checkpoint("accurate").to(device).train()
+    images = torch.tensor(SMALL.copy()).movedim(-1, 0)[None].to(device) / 255
+    optimizer = torch.optim.SGD(layer.parameters(), lr=1)
+    (layer(images, 9).assignment.reconstruct(images) - images).square().mean().backward()
+    assert [name for name, weight in layer.named_parameters() if not weight.grad.any()] == []
+    assert sum(weight.numel() for weight in layer.parameters()) < 1e6  # The encoder is not among them.
+    optimizer.step()
+
+    layer.save_checkpoint(tmp_path / "tuned.pth")
+    tuned, initial = (Segmenter.from_checkpoint(each) for each in (tmp_path / "tuned.pth", "accurate"))
+    features = layer.eval()(images, 9).pixel_features.detach().cpu()
+    errors = [(each.features(SMALL, 9) - features)[:, 20:].abs().mean() for each in (tuned, initial)]
+    assert errors[0] < 0.1 * errors[1]
+
+
+def test_the_layer_of_a_flow_model_keeps_the_head_frozen():
+    layer = SuperpixelLayer.from_checkpoint("accurate_flow")
+    images, flow = (torch.tensor(each[::4, ::4].copy()).movedim(-1, 0)[None] for each in (IMAGE, FLOW))
+    trained = {name.split(".")[1] for name, weight in layer.named_parameters() if weight.requires_grad}
+    assert trained == {"fusion"}
+    expected = Segmenter.from_checkpoint("accurate_flow").features(SMALL, 9, flow=FLOW[::4, ::4])
+    assert (layer(images, 9, flow=flow).pixel_features - expected).abs().mean() < 0.05
+
+
+def test_the_default_dtype_does_not_matter():
+    expected = Segmenter.from_checkpoint("accurate")(SMALL, 10).labels
+    torch.set_default_dtype(torch.float64)
+    try:
+        np.testing.assert_array_equal(Segmenter.from_checkpoint("accurate")(SMALL, 10).labels, expected)
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+def test_the_export_names_fast(tmp_path, capsys):
     assert "use fast" in fails_with(
         export_model.main, ["--weights=accurate", f"--out={tmp_path}/a.pt2"], capsys
     )
@@ -223,7 +258,7 @@ def test_only_the_accurate_models_need_the_package(pretrained_encoder, monkeypat
     Image.fromarray(SMALL).save(tmp_path / "image.png")
     argv = [f"{tmp_path}/image.png", "--nspix=10", f"--out={tmp_path}/out.png"]
     error = fails_with(inference_base_model.main, [*argv, "--base_model_weights=accurate"], capsys)
-    assert "[accurate]: pip install transformers" in error
+    assert '[accurate]: pip install "transformers>=4.56"' in error
     inference_base_model.main(argv)
     assert (tmp_path / "out.png").exists()
 
@@ -232,9 +267,7 @@ def test_a_missing_or_damaged_download_gets_advice(pretrained_encoder, monkeypat
     constants = pytest.importorskip("huggingface_hub.constants")
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(
-        RunError, match=f"hf download facebook/sam2.1-hiera-tiny .* {head.ENCODER_REVISION}"
-    ):
+    with pytest.raises(RunError, match=f"hf download facebook/sam2.1-hiera-tiny .* {SamEncoder.REVISION}"):
         Segmenter.from_checkpoint("accurate")
 
     file = tmp_path / "truncated.safetensors"
@@ -244,6 +277,42 @@ def test_a_missing_or_damaged_download_gets_advice(pretrained_encoder, monkeypat
     with pytest.raises(RunError, match="truncated.safetensors is damaged; delete it"):
         Segmenter.from_checkpoint("accurate")
     assert "downloading the image encoder of SAM 2.1 (156 MB)" in caplog.text
+
+
+def test_an_old_or_broken_transformers_is_named(pretrained_encoder, monkeypatch):
+    old = ModuleType("transformers")
+    old.__version__ = "4.46.3"
+    monkeypatch.setitem(sys.modules, "transformers", old)
+    with pytest.raises(InputError, match="transformers 4.46.3 is too old"):
+        Segmenter.from_checkpoint("accurate")
+
+    def import_lazily(name):
+        raise ModuleNotFoundError(name) from RuntimeError("operator torchvision::nms\ndoes not exist")
+
+    old.__getattr__, old.__dir__ = import_lazily, lambda: ["Sam2HieraDetModel"]
+    with pytest.raises(
+        RunError, match=r"sam2.1-tiny \(RuntimeError: operator torchvision::nms does not exist"
+    ):
+        Segmenter.from_checkpoint("accurate")
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (PermissionError(13, "Permission denied", "hub"), "Permission denied.*set HF_HUB_CACHE"),
+        (ValueError("Unknown scheme for proxy URL"), "Unknown scheme for proxy URL.*check the proxy"),
+    ],
+)
+def test_a_failed_download_gives_its_reason(error, expected, pretrained_encoder, monkeypatch, tmp_path):
+    def download(*_, **__):
+        raise error
+
+    monkeypatch.setenv("https_proxy", "socks://localhost")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
+    with pytest.raises(RunError, match=expected):
+        Segmenter.from_checkpoint("accurate")
 
 
 @pytest.mark.slow
@@ -270,17 +339,17 @@ def test_the_script_trains_only_the_head(name, bsds_root, tmp_path, monkeypatch)
 
 @pytest.mark.integration
 def test_the_shortened_encoder_gives_the_stages_of_sam_2(pretrained_encoder):
-    sam = transformers.Sam2Model.from_pretrained(head.ENCODER_REPO, revision=head.ENCODER_REVISION)
+    whole = transformers.Sam2Model.from_pretrained(SamEncoder.REPO, revision=SamEncoder.REVISION)
     image = torch.rand(1, 3, 96, 128)
     mean, std = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]])[..., None, None]
     with torch.no_grad():
-        expected = sam.vision_encoder.backbone((image - mean) / std).intermediate_hidden_states
-    found = [stage.movedim(1, -1) for stage in head.run_encoder(image)]
+        expected = whole.vision_encoder.backbone((image - mean) / std).intermediate_hidden_states
+    found = [stage.movedim(1, -1) for stage in run_encoder(DEFAULT_ENCODER, image)]
     torch.testing.assert_close(found, list(expected[:3]), atol=1e-3, rtol=1e-3)
 
 
 def test_both_forms_of_the_attention_agree():
     query, key, value = torch.randn(3, 2, 4, 50, 24, generator=torch.Generator().manual_seed(0))
-    expected, _ = head._attend(None, query, key, value, scaling=0.3)
-    found, _ = head._attend(None, query.bfloat16(), key.bfloat16(), value.bfloat16(), scaling=0.3)
+    expected, _ = sam._attend(None, query, key, value, scaling=0.3)
+    found, _ = sam._attend(None, query.bfloat16(), key.bfloat16(), value.bfloat16(), scaling=0.3)
     torch.testing.assert_close(found.float(), expected, atol=0.05, rtol=0)

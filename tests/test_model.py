@@ -78,7 +78,7 @@ def test_windows_of_a_large_image_follow_the_layers(network, height):
     """Rows of a window that are far enough from its borders have the features of the whole image."""
     model = SSNModel(4)
     model.feature_extract = network
-    n_context = measure_overlap(as_trained(model))
+    n_context = measure_overlap(as_trained(model), model.pixel_features)
     x = torch.randn(1, 5, height, 23)
     with torch.no_grad():
         whole = network(x)

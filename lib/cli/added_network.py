@@ -9,12 +9,13 @@ from typing import Any
 import torch
 
 from lib.checkpoints.weights import LoadedModel, load_model, read_checkpoint, save_checkpoint
-from lib.cli.datasets import open_dataset, open_without_test_split
+from lib.cli.datasets import open_dataset, open_without_test_split, take_split
 from lib.cli.options import FOLDER_OPTIONS, add_shared
 from lib.cli.types import existing_dir, non_negative_int, weight_file
 from lib.datasets.provenance import inherit_training_data
+from lib.datasets.splits import FOR_TRAINING
 from lib.files.atomic import own_folder
-from lib.runtime.defaults import NO_NETWORK, SHIPPED_WEIGHTS
+from lib.runtime.defaults import DEFAULT_ENCODER, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
 from lib.runtime.signals import Stop
@@ -32,6 +33,7 @@ def add_options(
     parser: argparse.ArgumentParser, network: str, *, without_init: str, n_steps: int, out_dir: str
 ) -> None:
     """Add the options of a script that trains a `network`. `without_init` says how it starts by default."""
+    skipped = "the splits val and test are" if network == "head" else "a test split is"
     data = parser.add_argument_group("training data (give one of --bsds_root and --data_root)")
     data.add_argument(
         "--bsds_root",
@@ -42,7 +44,7 @@ def add_options(
         "--data_root",
         type=Path,
         help="train on your own images with ground truth, from a folder, a zip file or a table of samples "
-        "(CSV); a test split is skipped",
+        f"(CSV); {skipped} skipped",
     )
     add_shared(data, *FOLDER_OPTIONS)
     parser.add_argument(
@@ -89,11 +91,11 @@ def check_options(args: argparse.Namespace) -> None:
 
 def train_and_add(
     args: argparse.Namespace,
-    attribute: str,
+    network: str,
     build_start: Callable[[], LoadedModel],
     recipe: Mapping[str, Any],
 ) -> Path:
-    """Train the network that a model holds as `attribute`, and return the path of the checkpoint.
+    """Train a `network`, "contours" or "head", and return the path of the checkpoint.
 
     A new run starts from `build_start()`, and `recipe` holds its fields of `Recipe`.
     """
@@ -105,9 +107,8 @@ def train_and_add(
             raise InputError(f"--out_dir {args.out_dir} already contains a model; choose another folder")
         loaded = load_model(resume) if resume else build_start()
         if args.train_iter > 0:
-            loaded.model.requires_grad_(False)
-            loaded.model.get_submodule(attribute).requires_grad_(True)
-            _train(args, loaded, Recipe(**recipe, n_steps=args.train_iter, seed=args.seed), resume, device)
+            full_recipe = Recipe(**recipe, n_steps=args.train_iter, seed=args.seed)
+            _train(args, loaded, network, full_recipe, resume, device)
         else:
             inherited = inherit_training_data([args.weights, args.init_weights])
             entries = {"weights": loaded.model.state_dict(), "training_data": inherited}
@@ -116,11 +117,18 @@ def train_and_add(
 
 
 def _train(
-    args: argparse.Namespace, start: LoadedModel, recipe: Recipe, resume: Path | None, device: torch.device
+    args: argparse.Namespace,
+    start: LoadedModel,
+    network: str,
+    recipe: Recipe,
+    resume: Path | None,
+    device: torch.device,
 ) -> None:
     """Train without validation, so the last weights are the best ones."""
     if args.bsds_root:
         dataset = open_dataset(args, "bsds_root", "train", "val")
+    elif network == "head":
+        dataset = take_split(open_dataset(args, "data_root"), "training", FOR_TRAINING)
     else:
         dataset = open_without_test_split(args)
     data = prepare_data(dataset, {}, resume=resume, sources=[args.weights, args.init_weights])
@@ -131,7 +139,9 @@ def _train(
         n_workers=args.nworkers,
         overwrite=True,
     )
-    run = build_run(start, data, recipe, settings, device, resume=resume, options=_describe_run(args))
+    run = build_run(
+        start, data, recipe, settings, device, network=network, resume=resume, options=_describe_run(args)
+    )
     train(run)
     if not run.has_ended():
         raise Stop(signal.SIGTERM)
@@ -142,7 +152,9 @@ def _train(
 def _describe_run(args: argparse.Namespace) -> dict[str, str]:
     """Return the options that the checkpoints store; lib/training/resuming.py says which may change."""
     names = ("bsds_root", "data_root", "labels", "weights", "init_weights")
-    return {name: str(getattr(args, name)) for name in names}
+    options = {name: str(getattr(args, name)) for name in names}
+    encoder = getattr(args, "encoder", None)
+    return options if encoder in (None, DEFAULT_ENCODER) else {**options, "encoder": encoder}
 
 
 def _find_run(args: argparse.Namespace) -> Path | None:

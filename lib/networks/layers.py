@@ -119,12 +119,10 @@ def resize_like(scale: Tensor, x: Tensor, window: Window | None) -> Tensor:
         scale = torch.lerp(above, below, fraction)
     if scale.shape[2:] == x.shape[2:]:
         return scale
-    if scale.shape[1] == 0:  # `interpolate` rejects the empty descriptors of an adapted model.
-        return x[:, :0]
     return F.interpolate(scale, size=x.shape[2:], mode="bilinear", align_corners=False)
 
 
-def upsample_cropped(scale: Tensor, like: Tensor, factor: int = 2) -> Tensor:
+def upsample_cropped(scale: Tensor, like: Tensor, factor: float = 2) -> Tensor:
     """Upsample by exactly `factor`, and crop to `like`. Stretching to an odd size would shift the map."""
     return crop_to(F.interpolate(scale, scale_factor=factor, mode="bilinear"), *like.shape[2:])
 

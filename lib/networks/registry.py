@@ -1,4 +1,4 @@
-"""The registries of networks, from which `--architecture` and `--fusion_architecture` select.
+"""The registries of networks, from which `--architecture`, `--fusion_architecture` and `--encoder` select.
 
 To add a network, put a file into this folder and decorate its class with `register_architecture`. All files
 of the folder are imported when a name is looked up. docs/method.md has examples.
@@ -10,6 +10,7 @@ import logging
 import pkgutil
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,21 +32,30 @@ Network = TypeVar("Network", bound=Callable[..., nn.Module])
 # `Window` to its learned features, followed by the input channels.
 ARCHITECTURES: dict[str, Callable[[nn.Module], nn.Module]] = {}
 FUSION_ARCHITECTURES: dict[str, Callable[[int, int, int], nn.Module]] = {}
+ENCODERS: dict[str, type[nn.Module]] = {}
 
 
-def register_architecture(name: str, *, is_fusion: bool = False) -> Callable[[Network], Network]:
-    """Return a class decorator that registers a feature network, or a fusion network, under a name.
+def register_architecture(
+    name: str, *, is_fusion: bool = False, is_encoder: bool = False
+) -> Callable[[Network], Network]:
+    """Return a class decorator that registers a feature network, a fusion network or an encoder by name.
 
     A feature network is constructed with the numbers of learned features and of hidden channels. It maps the
     channels [L, a, b, y, x], (B, 5, H, W), to the learned features, (B, n_features, H, W). A fusion network
-    has the interface of `FusionNetwork`.
+    has the interface of `FusionNetwork`, and the frozen encoder of a head has that of `SamEncoder`.
     """
-    registry: dict[str, Any] = FUSION_ARCHITECTURES if is_fusion else ARCHITECTURES
+    if is_fusion and is_encoder:
+        raise ValueError("a network cannot be both a fusion network and an encoder")
+    registry: dict[str, Any] = (
+        ENCODERS if is_encoder else FUSION_ARCHITECTURES if is_fusion else ARCHITECTURES
+    )
 
     def register(network_class: Network) -> Network:
         if name in registry:
             raise ValueError(f"the architecture {name!r} is already registered; choose another name")
-        registry[name] = network_class if is_fusion else lambda model: RegisteredNetwork(network_class, model)
+        registry[name] = (
+            partial(RegisteredNetwork, network_class) if registry is ARCHITECTURES else network_class
+        )
         return network_class
 
     return register
@@ -62,7 +72,12 @@ def build_fusion_network(model: nn.Module, n_descriptors: int) -> nn.Module:
     return network_class(n_descriptors, model.n_learned_features, model.n_extra_features)
 
 
-def _look_up(registry: dict[str, Any], name: str, parameter: str) -> Callable[..., nn.Module]:
+def find_encoder(name: str) -> type[nn.Module]:
+    """Return the class of a registered encoder, or raise an InputError."""
+    return _look_up(ENCODERS, name, "encoder")
+
+
+def _look_up(registry: dict[str, Any], name: str, parameter: str) -> Any:
     advice, cause = "a new one needs a file in lib/networks", None
     folder = Path(__file__).parent
     for module in pkgutil.iter_modules([str(folder)]):

@@ -110,6 +110,13 @@ def count_text(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
+def describe_cause(error: BaseException) -> str:
+    """Return the type and the text of the first error in a chain, in one line. Libraries wrap the reason."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return " ".join(f"{type(error).__name__}: {error}".split())
+
+
 def need(package: str, hint: str) -> ModuleType:
     """Import a package; raise `InputError` if it is missing: `hint` says what needs it, and how to get it."""
     try:
@@ -117,4 +124,6 @@ def need(package: str, hint: str) -> ModuleType:
     except (ImportError, OSError) as error:
         if isinstance(error, ModuleNotFoundError) and package.startswith(error.name or package):
             raise InputError(hint) from error
-        raise InputError(f"{package} is installed, but cannot be loaded ({error}); {hint}") from error
+        raise InputError(
+            f"{package} is installed, but cannot be loaded ({describe_cause(error)}); {hint}"
+        ) from error

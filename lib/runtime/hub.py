@@ -1,9 +1,10 @@
 """Download pretrained networks from the Hugging Face Hub."""
 
+import errno
 import logging
 from pathlib import Path
 
-from lib.runtime.errors import RunError, need
+from lib.runtime.errors import RunError, describe_cause, need
 
 logger = logging.getLogger(__name__)
 
@@ -25,8 +26,15 @@ def download_weights(repo: str, description: str, revision: str | None = None) -
     try:
         return Path(hub.hf_hub_download(repo, _WEIGHTS, revision=revision))
     except Exception as error:  # The Hub client and its HTTP library have no common base class.
+        from urllib.request import getproxies  # Only a failure needs this slow import.
+
         command = f"hf download {repo} {_WEIGHTS}" + (f" --revision {revision}" if revision else "")
-        raise RunError(
-            f"cannot download {repo} ({type(error).__name__}); set HF_ENDPOINT to a mirror, or run "
-            f'"{command}" on a machine with internet access and share its cache as {cache}'
-        ) from error
+        advice = (
+            f'set HF_ENDPOINT to a mirror, or run "{command}" on a machine with internet access and share '
+            f"its cache as {cache}"
+        )
+        if getattr(error, "filename", None) or getattr(error, "errno", None) == errno.ENOSPC:
+            advice = f"set HF_HUB_CACHE to a folder that can be written, instead of {cache}"
+        elif getproxies().keys() - {"no"} and not hub.constants.HF_HUB_OFFLINE:
+            advice = f"check the proxy settings, {advice}"
+        raise RunError(f"cannot download {repo} ({describe_cause(error)}); {advice}") from error

@@ -33,6 +33,7 @@ def choose_baselines(
     model: SuperpixelModel,
     initial: SuperpixelModel | None = None,
     *,
+    is_adaptation: bool = False,
     with_default_flow: bool = False,
     replicates_default: bool = False,
     has_new_detector: bool = False,
@@ -46,7 +47,8 @@ def choose_baselines(
     """
     baselines = []
     if initial is not None:
-        baselines.append(Baseline(initial, needs_significance=not isinstance(model, CompositeSSNModel)))
+        has_frozen_base = is_adaptation or isinstance(model, CompositeSSNModel)
+        baselines.append(Baseline(initial, needs_significance=not has_frozen_base))
     if model.inputs.n_channels:
         base = model.colour_alone()
         baselines += [Baseline(base, name=RGB_ALONE), Baseline(base, name=TRAINING_FREE, with_extra=True)]

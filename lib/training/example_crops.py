@@ -13,9 +13,12 @@ from typing import Any
 import numpy as np
 from skimage.segmentation import find_boundaries
 
+from lib.datasets.base import SegmentedImage
+from lib.pipeline.plan import choose_factor
 from lib.runtime.ranks import n_ranks
-from lib.training.crops import TrainingCrops
+from lib.training.crops import TrainingCrops, flip_and_turn
 from lib.training.recipe import Recipe
+from model import SuperpixelModel
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +64,13 @@ class ExampleCrops(TrainingCrops):
             window[position] = self.make_example(position * _N_STREAMS + stream)
         return window[position]
 
+    def orient(self, image: SegmentedImage, rng: np.random.Generator) -> SegmentedImage:
+        """Flip and turn an image at random, as far as the recipe allows."""
+        n_quarter_turns = int(rng.integers(4)) if self.recipe.quarter_turns else 0
+        if self.recipe.vertical_flips and rng.random() < 0.5:
+            n_quarter_turns += 2  # Together with the random horizontal flip, this is a vertical flip.
+        return flip_and_turn(image, is_flipped=rng.random() < 0.5, n_quarter_turns=n_quarter_turns)
+
     def draw_corner(
         self, shape: tuple[int, ...], boundary_pixels: np.ndarray, rng: np.random.Generator
     ) -> np.ndarray:
@@ -70,6 +80,12 @@ class ExampleCrops(TrainingCrops):
         if len(boundary_pixels) and rng.random() < _ON_BOUNDARY:
             corner = rng.choice(boundary_pixels) - rng.integers(size // 8, 7 * size // 8, size=2)
         return (ALIGNMENT * np.round(corner / ALIGNMENT).astype(int)).clip(0, last_corner)
+
+
+def choose_usual_factor(model: SuperpixelModel, image: SegmentedImage) -> int:
+    """Return the factor by which inference downsamples an image for 200 superpixels."""
+    height, width = image.image_rgb.shape[:2]
+    return choose_factor(model, (height, width), math.sqrt(height * width / 200))
 
 
 def sample_boundaries(labels: np.ndarray) -> np.ndarray:

@@ -1,6 +1,7 @@
 """The arguments and the result of `skimage.segmentation.slic`, side by side with it."""
 
 import doctest
+import shutil
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from skimage.util import img_as_float
 import lib.inference.like_scikit_image as like_scikit_image
 import lib.segmenter
 from helpers import agreement, make_quadrants
+from lib.checkpoints.weights import shipped_weights
 from lib.inference.like_scikit_image import superpixels
 from lib.metrics.definitions import compactness as measure_compactness
 from lib.metrics.label_map import LabelMap
@@ -309,3 +311,29 @@ def test_numpy_scalars_give_the_same_labels():
 def test_a_tensor_with_many_bands_needs_its_channel_axis(shape):
     with pytest.raises(InputError, match="set channel_axis=0"):
         superpixels(torch.rand(shape), 4)
+
+
+def test_the_model_may_be_a_name_a_path_or_a_segmenter(tmp_path):
+    image = np.random.default_rng(0).integers(0, 256, (6, 8, 3), np.uint8).repeat(8, 0).repeat(8, 1)
+    image[0, :2] = [[0], [255]]
+    file = tmp_path / "own.pth"
+    for name in ("accurate", "base"):  # The second model replaces the file of the first.
+        segmenter = Segmenter.from_checkpoint(name)
+        shutil.copy(shipped_weights(name), file)
+        expected = segmenter(image, 9).labels + 1
+        assert (superpixels(image, 9) != expected).any()
+        for model in (name, file, str(file), segmenter):
+            np.testing.assert_array_equal(superpixels(image, 9, model=model), expected)
+    batch = torch.tensor(image).movedim(-1, 0)[None]
+    np.testing.assert_array_equal(superpixels(batch, 9, model=segmenter)[0], expected)
+    assert (superpixels(image, 9, compactness=300, model=segmenter) != expected).any()
+    assert segmenter.pos_scale_dist == 1
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [("fast_flow", "is a composite"), ("acurate", "no checkpoint"), (3, "must be a name")],
+)
+def test_an_unsuitable_model_is_rejected(model, message):
+    with pytest.raises(InputError, match=message):
+        superpixels(np.zeros((8, 8, 3)), 4, model=model)

@@ -106,7 +106,7 @@ def test_a_large_image_has_no_seams(architecture, monkeypatch):
     monkeypatch.setattr(strips, "_STRIP_PIXELS", 0)
     torch.testing.assert_close(segmenter.features(image, 20), whole, rtol=1e-4, atol=1e-3)
     is_local = architecture not in ("Normalized", "Stretched")
-    assert (strips.measure_overlap(segmenter.model) is not None) == is_local
+    assert (strips.measure_overlap(segmenter.model, segmenter.model.pixel_features) is not None) == is_local
 
 
 def test_output_layers_are_trained_by_adamw_whatever_their_name():

@@ -19,7 +19,7 @@ def graph():
     leaves = np.int32([0, 1]).repeat([2, 6])[None].repeat(4, axis=0)
     values = torch.tensor([[0.0, 0, 0, 0, 0, 0, 0], [12, 3, 0, 4, 6, 8, 84]])
     graph = build_region_graph(leaves, values[leaves].movedim(-1, 0), np.full((4, 8), 0.45, np.float32))
-    columns = Columns.from_counts(n_learned=1, n_pixel_features=7)
+    columns = Columns.from_groups(1, {"base": slice(0, 6), "guide": slice(6, 7)})
     return graph._replace(columns=columns, thin_width=8, uses_ward=False, contour_weight=2)
 
 

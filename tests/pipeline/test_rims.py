@@ -35,7 +35,8 @@ def dissolve_stripe(lightness, extra=(0, 0, 0, 0), objects=None):
     features = torch.zeros(6, *leaves.shape)  # L, a, b, y, x, extra
     features[0], features[5] = (torch.tensor(np.repeat(values, widths)) for values in (lightness, extra))
     features[4] = 50 * (torch.arange(22) > 9)  # The position alone would give the stripe to the right area.
-    graph = build_region_graph(leaves, features)._replace(columns=Columns.from_counts(0, 6), objects=objects)
+    columns = Columns.from_groups(0, {"base": slice(0, 5), "guide": slice(5, 6)})
+    graph = build_region_graph(leaves, features)._replace(columns=columns, objects=objects)
     return dissolve_rims(graph, features, cell_width=10).leaves[0, 9:13].tolist()
 
 

@@ -59,6 +59,23 @@ def test_superpixels_learn_to_follow_a_texture_and_to_ignore_stronger_colors(ada
     assert (adapted.parent / "pictures/before_after.png").exists()
 
 
+def test_adapting_an_accurate_model_fine_tunes_only_its_head(data, tmp_path):
+    run = adapt(data, tmp_path, "--init_weights accurate --train_iter 3 --test_interval 3 --batchsize 1")
+    before, after = (Segmenter.from_checkpoint(each) for each in ("accurate", tmp_path / "last_model.pth"))
+    initial, trained = before.model.state_dict(), after.model.state_dict()
+    changed = {name for name in trained if not torch.allclose(trained[name], initial[name])}
+    assert changed == {name for name in initial if name.startswith("head.")}
+    (gain,) = run.gains.values()
+    assert not gain.needs_significance
+    assert load_model(tmp_path / "best_model.pth").model.has_adapted_head == gain.is_better
+
+    scene = UNSEEN[0]
+    plain, learned = (each(scene.image_rgb, 6, with_features=True).pixel_features for each in (before, after))
+    assert (len(plain), len(learned)) == (15, 25)
+    embedding = after.features(scene.image_rgb, 6)[0, 20:] / 90
+    np.testing.assert_allclose(learned[15:], embedding, atol=1e-4)
+
+
 def test_masks_clicks_and_tracks_work(adapted, device):
     segmenter, scene = Segmenter.from_checkpoint(adapted, device=device), UNSEEN[0]
     disk, mask = scene.annotations[0] > 0, np.indices(SHAPE)[1] > 9
@@ -99,9 +116,9 @@ def test_a_composite_starts_from_its_network_and_keeps_it_for_rgb(adapted, tmp_p
     base = load_model(adapted)
     model = build_channel_composite(base, 1).model.eval()
     inputs = 10 * torch.randn(1, 5, 40, 56), torch.rand(1, 3, 40, 56)
-    expected = base.model(*inputs, torch.empty(1, 0, 40, 56)).embedding
+    expected = base.model.encode(*inputs, torch.empty(1, 0, 40, 56)).embedding
     torch.testing.assert_close(
-        model(*inputs, torch.randn(1, 5, 40, 56)).embedding, expected, atol=1e-4, rtol=0
+        model.encode(*inputs, torch.randn(1, 5, 40, 56)).embedding, expected, atol=1e-4, rtol=0
     )
 
     data = write_scenes(tmp_path / "data", make_scenes("depth", 2))

@@ -158,7 +158,9 @@ def train(start, n_steps, resume=None):
     """Train in the current folder, and return the last line of the log that has losses."""
     recipe, data = Recipe(n_steps=n_steps, batch_size=1), prepare_data(make_scenes("flow", 2), {})
     settings, device = RunSettings(n_workers=0), torch.device("cpu")
-    engine.train(build_run(start, data, recipe, settings, device, still_images=(), resume=resume))
+    engine.train(
+        build_run(start, data, recipe, settings, device, network="fusion", still_images=(), resume=resume)
+    )
     return read_log(Path("log/log.jsonl"))[-2]
 
 

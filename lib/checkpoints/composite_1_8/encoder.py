@@ -5,18 +5,16 @@ of the boundary network. Stored checkpoints depend on them.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from lib.checkpoints.composite_1_8.rank_descriptors import NetworkInput, describe_ranks
-from lib.networks.layers import append_features
 from lib.pipeline.encoding.descriptors import Cues
-from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps, collect_maps, fit_given_features
+from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps, fit_given_features
 from lib.pipeline.encoding.guidance import Guidance, choose_cell_size, describe_channels
 from lib.pipeline.encoding.motion import Motion, describe_flow
-from lib.pipeline.encoding.strips import split_for_features
 from lib.pipeline.plan import Plan
 from lib.pipeline.preprocessing.image import Picture, as_batch
 from lib.pipeline.preprocessing.resampling import average_blocks, upsample_cells
@@ -51,30 +49,27 @@ class GatedEncoder(Encoder):
             raw = ModelInputs() if speed is None else self.model.inputs._replace(is_described=False)
             guidance = describe_channels(picture, small, factor, settings, raw, self.weight)
         is_guided = trust > 0 or bool(guidance.cues)
-        contours = None
-        if plan.with_contours:  # The features depend on the boundary map, so there are none yet.
-            no_features = torch.empty(1, 0, *small.shape)
-            contours = self._encode(group, plan, no_features, plan.detector_factor)[0].contours
-        if contours is not None and trust > 0:
-            predicted, trust = self._predict(described, speed, small.rgb, contours)
+        given = None if given is None else fit_given_features(given, group[0], plan)
+        with network_inference(self.device):
+            encoding, context = replace(self, weight=1.0)._encode(
+                group, plan, skips_features=given is not None
+            )
+        if plan.with_contours and trust > 0:
+            predicted, trust = self._predict(
+                described, speed, small.rgb, encoding.contours[0, 0].cpu().numpy()
+            )
             guidance = guidance.with_cues(predicted)
 
-        n_base, guide, residual = self.model.position_channels.stop, guidance.features(), None
-        if speed is not None and speed.features is not None:
-            residual = upsample_cells(speed.features, speed.factor, small.shape)
-        features = None if given is None else fit_given_features(given, group[0], plan)
-        for strip in split_for_features(small.shape, self.model) if given is None else ():
-            rows = strip.with_context
-            part = self._run_network([small], plan, [described.channels], rows)
-            if trust == 0 and residual is None:
-                part = part[:, :n_base]
-            part[:, n_base:] *= trust
-            if residual is not None:  # The speed is added to the last learned feature.
-                part[:, -1:] += self._load_rows([residual], rows)
-            part[:, n_base:] *= self.weight
-            part = append_features(part, self._load_rows([guide], rows))
-            features = strip.write(part, features, plan.request.features_dir)
-        maps = collect_maps(group[0]._replace(guidance=guidance), features, contours, plan)
+        features, extra = {"base": encoding.features["base"]}, trust * encoding.features["extra"]
+        has_speed = speed is not None and speed.features is not None
+        if has_speed:  # The speed is added to the last learned feature.
+            extra[:, -1:] += self._load([upsample_cells(speed.features, speed.factor, small.shape)])
+        if trust > 0 or has_speed:
+            features["extra"] = self.weight * extra
+        if (guide := self._load([guidance.features()])) is not None:
+            features["guide"] = guide
+        image, encoding = group[0]._replace(guidance=guidance), encoding._replace(features=features)
+        (maps,) = self._collect([image], plan, encoding, context, given)
         return [maps._replace(is_guided=is_guided)]
 
     def _raw_channels(self, small: Picture, factor: int) -> np.ndarray:

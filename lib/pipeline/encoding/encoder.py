@@ -2,35 +2,33 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import NamedTuple
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.networks.detector import ContourNetwork
+from lib.networks.head import Head, HeadInput
 from lib.networks.inputs import InputScales, Window, model_input, rgb_to_lab
-from lib.networks.layers import N_BASE_CHANNELS, append_features, without_position
+from lib.networks.layers import append_features, without_position
 from lib.pipeline.encoding.descriptors import Cues
 from lib.pipeline.encoding.guidance import Guidance, describe_channels
-from lib.pipeline.encoding.head_maps import predict_in_tiles, resize_for_head
-from lib.pipeline.encoding.strips import WHOLE_PIXELS, Strip, split_for_detector, split_for_features
+from lib.pipeline.encoding.head_maps import resize_for_head
+from lib.pipeline.encoding.runner import Runner
+from lib.pipeline.encoding.strips import WHOLE_PIXELS, split_for_conversion
 from lib.pipeline.plan import Plan
 from lib.pipeline.preprocessing.image import Picture, as_batch
-from lib.pipeline.preprocessing.resampling import upsample_cells
 from lib.pipeline.regions.connectivity import clean_object_masks
-from lib.runtime.device import Stopwatch, network_inference, to_device
+from lib.runtime.device import Stopwatch, allocate, network_inference, to_device
 from lib.runtime.errors import InputError
 from lib.runtime.memory import reserve_heap
-from model import SuperpixelModel
+from model import Encoding, SuperpixelModel
 
 Context = Sequence[tuple[Tensor, float]]  # features (1, C, h / stride, w / stride), and their stride
-_Maps = Sequence[np.ndarray | None]  # an optional map (h, w, C) of each image in a batch
-_Append = Callable[[Tensor, slice], Tensor]  # appends further features to those of some rows
 
 
 class Described(NamedTuple):
@@ -50,6 +48,7 @@ class PixelMaps(NamedTuple):
     small: Picture  # that part, downsampled by `factor`
     plan: Plan  # the settings for this image
     features: Tensor  # (1, C, h, w), float32, on the device of the model: what is clustered
+    groups: dict[str, slice]  # the channels of each group of `features`; see `SuperpixelModel.encode`
     contours: np.ndarray | None = None  # (h, w), float32: boundary map, of the detector or of the head
     extra_contours: np.ndarray | None = None  # (h, w), float32: boundary map of the extra channels
     merge_features: np.ndarray | None = None  # (h, w, K), float32: count only in the cost of a merge
@@ -58,6 +57,7 @@ class PixelMaps(NamedTuple):
     embedding: Tensor | None = None  # (1, E, h, w): output of the fusion network, before it is weighted
     extra_weight: float = 1.0  # scales the embedding
     predicted_boundaries: np.ndarray | None = None  # (h, w): output of the fusion network, from 0 to 1
+    head_embedding: Tensor | None = None  # (1, E, h, w): output of an adapted head, before it is weighted
     context: Context = ()  # the stages of the detector, by which a video graph recognizes objects
 
     @property
@@ -96,144 +96,83 @@ class Encoder:
         self, group: Sequence[Described], plan: Plan, given: Tensor | None = None
     ) -> list[PixelMaps]:
         """Run each network once on a group of `describe`. The features of a single image may be `given`."""
-        with network_inference():
+        with network_inference(self.device):
             given = None if given is None else fit_given_features(given, group[0], plan)
-            guides = [each.guidance.features() for each in group]
-            head = self._run_head(group, plan) if plan.with_head else None
+            encoding, context = self._encode(group, plan, skips_features=given is not None)
+            return self._collect(group, plan, encoding, context, given)
 
-            def append(features: Tensor, rows: slice) -> Tensor:
-                embedding = None if head is None else head[:, :-1, rows]
-                return append_features(features, self._load_rows(guides, rows), embedding)
+    def _encode(
+        self, group: Sequence[Described], plan: Plan, *, skips_features: bool
+    ) -> tuple[Encoding, Context]:
+        """Load the inputs of the networks that the plan needs, and run `encode` of the model."""
+        channels = self._load_channels([each.small for each in group], plan)
+        descriptors = self._load([each.guidance.descriptors for each in group])
+        if descriptors is None and self.model.is_adapted:
+            descriptors = channels[:, :0]
+        with_fusion = descriptors is not None
+        run = self._runner(plan, with_fusion=with_fusion, skips_features=skips_features and not with_fusion)
+        images = head_input = None
+        if with_fusion or plan.runs_detector:
+            images = self._load(
+                [Picture(each.small.array).downsample(run.detector_factor).array for each in group]
+            )
+        if plan.with_head:
+            head_input = HeadInput(
+                self._load([resize_for_head(each.picture.array, plan.factor) for each in group])
+            )
+        guide = self._load([each.guidance.features() for each in group])
+        encoding = self.model.encode(
+            channels, images, descriptors, head_input, guide=guide, weight=self.weight, run=run
+        )
+        stages = encoding.pyramid if plan.request.with_context else ()
+        strides = (run.detector_factor * stride for stride in run.pyramid_strides)
+        return encoding._replace(pyramid=()), list(zip(stages, strides, strict=False))
 
-            batch = self._run_model(group, plan, given, append)
-            if head is None or not plan.with_contours:
-                return batch
-            return [
-                self._replace_contours(*each) for each in zip(group, batch, head[:, -1].cpu(), strict=True)
-            ]
-
-    def _run_model(
-        self, group: Sequence[Described], plan: Plan, given: Tensor | None, append: _Append
+    def _collect(
+        self,
+        group: Sequence[Described],
+        plan: Plan,
+        encoding: Encoding,
+        context: Context,
+        given: Tensor | None,
     ) -> list[PixelMaps]:
-        """Run all networks but the head."""
-        if self.model.is_adapted or group[0].guidance.descriptors is not None:
-            batch = self._encode(group, plan, self._compute_features(group, plan), append=append)
-            return batch if given is None else [batch[0]._replace(features=given)]
-        features = self._compute_features(group, plan, append) if given is None else given
-        if plan.runs_detector:
-            return self._encode(group, plan, features, factor=plan.detector_factor)
-        return [collect_maps(*each, None, plan) for each in zip(group, features.split(1), strict=True)]
-
-    def _run_head(self, group: Sequence[Described], plan: Plan) -> Tensor:
-        """Return the weighted embedding of the head, followed by its boundary map, (B, C, h, w)."""
-        assert self.model.head is not None
-        bfloat16 = torch.autocast(self.device.type, dtype=torch.bfloat16, enabled=self.with_bfloat16)
-        with self.stopwatch.stage("network", on_device=True), network_inference(self.device), bfloat16:
-            images = [resize_for_head(each.picture.array, plan.factor) for each in group]
-            return predict_in_tiles(self.model.head, images, self.device)
-
-    def _replace_contours(self, image: Described, maps: PixelMaps, contours: Tensor) -> PixelMaps:
-        """Use the boundary map of the head. An adapted network completes it like that of the detector."""
-        if self.model.is_adapted and image.guidance.descriptors is None:
-            contours = self.model.adapt_contours(contours, torch.from_numpy(maps.predicted_boundaries))
-        return maps._replace(contours=contours.numpy().copy())
+        """Return the maps of each image: the outputs of the networks, and the maps of its extra channels."""
+        features, groups = _join_groups(encoding.features, given, plan)
+        batch = []
+        for idx, (whole, picture, small, guidance) in enumerate(group):
+            contours, extra_contours, boundaries = (
+                None if maps is None else maps[idx, 0].cpu().numpy()
+                for maps in (encoding.contours, encoding.extra_contours, encoding.boundaries)
+            )
+            if boundaries is not None and not np.isfinite(boundaries.sum()):
+                raise InputError("the fusion network gives NaN; check its weights and the extra channels")
+            if extra_contours is not None:
+                guidance = guidance.with_cues(Cues(None, None, extra_contours, factor=1))
+            head_embedding = None
+            if self.model.has_adapted_head and plan.with_head:
+                head_embedding = encoding.features["head"][idx : idx + 1] / Head.EMBEDDING_WEIGHT
+            maps = PixelMaps(
+                *(whole, picture, small, plan, features[idx : idx + 1], groups),
+                contours=contours if plan.with_contours else None,
+                extra_contours=guidance.contours() if plan.with_contours else None,
+                merge_features=guidance.merge_features(),
+                steps=guidance.steps(),
+                is_guided=bool(guidance.cues),
+                embedding=None if encoding.embedding is None else encoding.embedding[idx : idx + 1],
+                extra_weight=1.0 if extra_contours is None else self.weight,
+                predicted_boundaries=boundaries,
+                head_embedding=head_embedding,
+                context=context,
+            )
+            batch.append(maps)
+        return batch
 
     def _guide(self, picture: Picture, small: Picture, factor: int) -> Guidance:
         """Describe the extra channels, except those that a second feature network takes as they are."""
         return describe_channels(picture, small, factor, self.model.pipeline, self.model.inputs, self.weight)
 
-    def _compute_features(
-        self, group: Sequence[Described], plan: Plan, append: _Append | None = None
-    ) -> Tensor:
-        """Return `pixel_features` of the model, (B, C, h, w), with any features that `append` adds.
-
-        The feature networks need more memory per pixel than the others, so they run first, on smaller strips.
-        """
-        smalls, features = [each.small for each in group], None
-        extra = [self._raw_channels(each, plan.factor) for each in smalls]
-        for strip in split_for_features(smalls[0].shape, self.model):
-            part = self._run_network(smalls, plan, extra, strip.with_context, weight=self.weight)
-            part = append_features(part) if append is None else append(part, strip.with_context)
-            features = strip.write(part, features, plan.request.features_dir)
-        return features
-
-    def _run_network(
-        self,
-        smalls: Sequence[Picture],
-        plan: Plan,
-        extra: _Maps,
-        rows: slice,
-        *,
-        weight: float = 1.0,
-        sees_position: bool = True,
-    ) -> Tensor:
-        """Return `pixel_features` of the model for some rows of the images."""
-        height = smalls[0].shape[0]
-        window = Window(rows.start, height) if rows.stop - rows.start < height else None
-        with self.stopwatch.stage("conversion", on_device=True):
-            image_lab = rgb_to_lab(self._load_rows([each.array for each in smalls], rows))
-            values = self._load_rows(extra, rows)
-            channels = model_input(
-                self.model, image_lab, plan.n_cells, self.scales, extra=values, window=window
-            )
-            channels = channels if sees_position else without_position(channels)
-        bfloat16 = torch.autocast(self.device.type, dtype=torch.bfloat16, enabled=self.with_bfloat16)
-        with self.stopwatch.stage("network", on_device=True), network_inference(self.device), bfloat16:
-            return self.model.pixel_features(channels, window, weight=weight)
-
-    def _encode(
-        self,
-        group: Sequence[Described],
-        plan: Plan,
-        features: Tensor,
-        factor: int = 1,
-        append: _Append | None = None,
-    ) -> list[PixelMaps]:
-        """Run `encode` of the model on strips, and return the maps of each image.
-
-        If only the detector runs, `features` stay as they are, and its input may be downsampled by `factor`.
-        """
-        images = [Picture(each.small.array).downsample(factor).array for each in group]
-        descriptors = [each.guidance.descriptors for each in group]
-        encode = partial(self.model.encode, weight=self.weight, n_stages=plan.n_detector_stages)
-        fused, embedding, boundary_maps = None, None, None
-        with self.stopwatch.stage("contours", on_device=True), network_inference(self.device):
-            for strip in split_for_detector(images[0].shape[:2]):
-                load = partial(self._load_rows, rows=strip.with_context)
-                part = encode(
-                    None, load(images), load(descriptors), features=features[:, :, strip.with_context]
-                )
-                stacked = append_features(part.contours, part.boundaries, part.extra_contours)
-                boundary_maps = strip.write(stacked.cpu(), boundary_maps)
-                if part.embedding is not None:
-                    embedding = strip.write(part.embedding, embedding)
-                    assert append is not None
-                    guided = append(part.features, strip.with_context)
-                    fused = strip.write(guided, fused, plan.request.features_dir)
-        assert boundary_maps is not None
-        if not boundary_maps[:, 1:].sum().isfinite():
-            raise InputError("the fusion network gives NaN; check its weights and the extra channels")
-
-        batch, context = [], self._select_context(part.pyramid, strip, factor)
-        for idx, image in enumerate(group):
-            upsampled = upsample_cells(boundary_maps[idx].movedim(0, -1).numpy(), factor, image.small.shape)
-            contours, *learned = np.ascontiguousarray(np.moveaxis(upsampled, -1, 0))
-            weight = 1.0
-            if part.extra_contours is not None:
-                guidance = image.guidance.with_cues(Cues(None, None, learned[1], factor=1))
-                image, weight = image._replace(guidance=guidance), self.weight
-            maps = collect_maps(image, (features if fused is None else fused)[idx : idx + 1], contours, plan)
-            if embedding is not None:
-                maps = maps._replace(embedding=embedding[idx : idx + 1], predicted_boundaries=learned[0])
-            batch.append(maps._replace(extra_weight=weight, context=context))
-        return batch
-
-    def _select_context(self, pyramid: Sequence[Tensor], last: Strip, factor: int) -> Context:
-        """Return the stages of the detector, if it ran on a single image in one piece."""
-        if last.rows.start > 0 or len(pyramid[0]) > 1:
-            return ()
-        stride = ContourNetwork.STRIDE * factor * 2 / self.model.pipeline.downsampling
-        return list(zip(pyramid, (stride / 4, stride / 2, stride), strict=False))
+    def _runner(self, plan: Plan, **options: bool) -> Runner:
+        return Runner(self.model, plan, self.with_bfloat16, self.stopwatch, **options)
 
     def reserve_memory(self, n_images: int, plan: Plan) -> np.ndarray:
         """Reserve the heap for the temporary tensors of images, which saves a quarter of the CPU time."""
@@ -241,26 +180,36 @@ class Encoder:
         bytes_per_pixel = 450 + 16 * self.model.n_mid_channels  # measured peak
         return reserve_heap(n_pixels * bytes_per_pixel if self.device.type == "cpu" else 0)
 
-    @network_inference()
     def learned_features(self, maps: PixelMaps) -> np.ndarray:
-        """Return the unweighted features of all networks without the effect of the position, (C, h, w).
+        """Return the unweighted learned features without the effect of the position, (C, h, w).
 
-        The embedding is 0 if no channel guides the image.
+        The embedding of a composite is 0 if no channel guides the image. A head counts only if it is adapted.
         """
-        n_learned, small, features = self.model.n_learned_features, maps.small, None
-        if not n_learned:
+        model = self.model
+        if not model.n_learned_features:
             raise InputError("a model without a network has no learned features")
-        extra = [self._raw_channels(small, maps.factor)]
-        for strip in split_for_features(small.shape, self.model):
-            part = self._run_network([small], maps.plan, extra, strip.with_context, sees_position=False)
-            features = strip.write(part, features)
-        assert features is not None
-        extra_features = features[:, n_learned + N_BASE_CHANNELS :]
-        if maps.embedding is not None:
-            extra_features = maps.embedding
-        elif extra_features.shape[1] == 0:
-            extra_features = features.new_zeros(1, self.model.n_extra_features, *small.shape)
-        return torch.cat([features[0, :n_learned], extra_features[0]]).cpu().numpy()
+        with network_inference(self.device):
+            channels = without_position(self._load_channels([maps.small], maps.plan))
+            groups = model.encode(channels, run=self._runner(maps.plan)).features
+        extra = groups.get("extra", maps.embedding)
+        if extra is None:
+            extra = channels.new_zeros(1, model.n_extra_features, *maps.small.shape)
+        parts = groups["base"][:, : model.n_learned_features], extra, maps.head_embedding
+        return torch.cat([each[0] for each in parts if each is not None]).cpu().numpy()
+
+    def _load_channels(self, smalls: Sequence[Picture], plan: Plan) -> Tensor:
+        """Return the result of `model_input`. The conversion to CIELAB uses strips, to save memory."""
+        extra = [self._raw_channels(each, plan.factor) for each in smalls]
+        channels: Any = None
+        with self.stopwatch.stage("conversion", on_device=True):
+            for strip in split_for_conversion(smalls[0].shape):
+                image_lab = rgb_to_lab(self._load([each.array for each in smalls], strip.rows))
+                values, window = self._load(extra, strip.rows), Window(strip.rows.start, strip.image_height)
+                part = model_input(
+                    self.model, image_lab, plan.n_cells, self.scales, extra=values, window=window
+                )
+                channels = strip.write(part, channels)
+        return channels
 
     def _raw_channels(self, small: Picture, factor: int) -> np.ndarray | None:
         """Return the input (h, w, C) of the second feature network, if the model has one."""
@@ -268,18 +217,32 @@ class Encoder:
             return None
         return small.flow if self.model.inputs.is_flow else small.extra
 
-    def _load_rows(self, maps: _Maps, rows: slice) -> Tensor | None:
-        """Return some rows of a map of each image on the device, (B, C, h, w), if they have that map."""
+    def _load(self, maps: Sequence[np.ndarray | None], rows: slice = slice(None)) -> Any:
+        """Return a map (h, w, C) of each image as a batch on the device, or None if they lack that map."""
         parts = [each[rows] for each in maps if each is not None]
         return to_device(as_batch(*parts), self.device) if parts else None
 
 
-def collect_maps(image: Described, features: Tensor, contours: np.ndarray | None, plan: Plan) -> PixelMaps:
-    """Join the outputs of the RGB networks for one image with the maps of its extra channels."""
-    whole, picture, small, guidance = image
-    boundary_maps = (contours, guidance.contours()) if plan.with_contours else (None, None)
-    extra_maps = guidance.merge_features(), guidance.steps()
-    return PixelMaps(whole, picture, small, plan, features, *boundary_maps, *extra_maps, bool(guidance.cues))
+def _join_groups(
+    groups: dict[str, Tensor], given: Tensor | None, plan: Plan
+) -> tuple[Tensor, dict[str, slice]]:
+    """Return all features as one tensor, unless they are `given`, and the channels of each group in it."""
+    stops = list(accumulate(each.shape[1] for each in groups.values()))
+    channels = dict(zip(groups, map(slice, [0, *stops], stops), strict=False))
+    n_channels, base = stops[-1], groups["base"]
+    if given is not None:
+        if given.shape[1] < n_channels:
+            text = f"must begin with the {n_channels} channels that `features` returns for the same inputs"
+            advice = "append your own features to those, which hold the color and the position"
+            raise InputError(f"{text}, got {given.shape[1]}; {advice}", parameter="pixel_features")
+        return given, {**channels, "own": slice(n_channels, given.shape[1])}
+    if len(groups) == 1:
+        return append_features(base), channels
+    shape = len(base), *base.shape[2:], n_channels
+    features = allocate(shape, base.device, folder=plan.request.features_dir).movedim(-1, 1)
+    for name, values in groups.items():
+        features[:, channels[name]] = values
+    return features, channels
 
 
 def fit_given_features(features: Tensor, image: Described, plan: Plan) -> Tensor:

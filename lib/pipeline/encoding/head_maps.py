@@ -1,14 +1,13 @@
 """Run the head of an accurate model and its encoder on images of any size."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import product
 
 import numpy as np
-import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.networks.head import SamHead
 from lib.pipeline.preprocessing.image import as_batch
 from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.device import allocate, to_device
@@ -34,22 +33,22 @@ def resize_for_head(image: np.ndarray, factor: int) -> np.ndarray:
     return np.pad(image, ((0, height - image.shape[0]), (0, width - image.shape[1]), (0, 0)), "edge")
 
 
-def predict_in_tiles(head: SamHead, images: Sequence[np.ndarray], device: torch.device) -> Tensor:
-    """Return `SamHead.predict` for results of `resize_for_head`, in a time that is linear in their area."""
-    height, width = (length // 2 for length in images[0].shape[:2])
-
-    def predict(rows: slice, cols: slice) -> Tensor:
-        window = np.s_[2 * rows.start : 2 * rows.stop, 2 * cols.start : 2 * cols.stop]
-        tiles = to_device(as_batch(*(each[window] for each in images)), device)
-        return run_once(head.predict, tiles / 255 if tiles.dtype == torch.uint8 else tiles)
-
+def predict_in_tiles(predict: Callable[[Tensor], Sequence[Tensor]], images: Tensor) -> Sequence[Tensor]:
+    """Run `Head.predict` on results of `resize_for_head`, in a time that is linear in their area."""
+    height, width = (length // 2 for length in images.shape[2:])
     if max(height, width) <= _MAX_TILE_SIDE:
-        return predict(slice(0, height), slice(0, width))
-    outputs = allocate((len(images), height, width, head.N_FEATURES + 1), device).zero_().movedim(-1, 1)
-    for rows, row_weights in _split(height):
-        for cols, col_weights in _split(width):
-            weights = to_device(np.outer(row_weights, col_weights), device)
-            outputs[:, :, rows, cols] += weights * predict(rows, cols)
+        return run_once(predict, images)
+    outputs: list[Tensor] = []
+    for (rows, row_weights), (cols, col_weights) in product(_split(height), _split(width)):
+        parts = run_once(
+            predict, images[:, :, 2 * rows.start : 2 * rows.stop, 2 * cols.start : 2 * cols.stop]
+        )
+        if not outputs:
+            shapes = ((len(images), height, width, part.shape[1]) for part in parts)
+            outputs = [allocate(shape, images.device).zero_().movedim(-1, 1) for shape in shapes]
+        weights = to_device(np.outer(row_weights, col_weights), images.device)
+        for output, part in zip(outputs, parts, strict=True):
+            output[:, :, rows, cols] += weights * part
     return outputs
 
 

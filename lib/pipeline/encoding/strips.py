@@ -1,7 +1,7 @@
 """Run the networks on horizontal strips of a large image, which bounds their memory."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,6 +36,19 @@ class Strip(NamedTuple):
     with_context: slice  # of the input
     image_height: int
 
+    def read(self, maps: Tensor, stride: int = 1) -> Tensor:
+        """Return the input of a network from the `maps` (B, C, H / stride, W / stride) of whole images."""
+        return self._select(maps, self.with_context, stride, top=0)
+
+    def trim(self, part: Tensor, stride: int = 1) -> Tensor:
+        """Return an output of a network without its context."""
+        return self._select(part, self.rows, stride, top=self.with_context.start)
+
+    def _select(self, maps: Tensor, rows: slice, stride: int, top: int) -> Tensor:
+        """Select rows of maps that begin at row `top`. At the bottom, any padding is kept."""
+        stop = None if rows.stop == self.image_height else (rows.stop - top) // stride
+        return maps[:, :, (rows.start - top) // stride : stop]
+
     def write(self, part: Tensor, maps: Tensor | None, folder: Path | None = None) -> Tensor:
         """Write the output of a network into the `maps` (B, C, H, W) of the whole images, and return them.
 
@@ -46,8 +59,7 @@ class Strip(NamedTuple):
         if maps is None:
             size = len(part), self.image_height, part.shape[3], part.shape[1]
             maps = allocate(size, part.device, folder=folder).movedim(-1, 1)
-        top = self.with_context.start
-        maps[:, :, self.rows] = part[:, :, self.rows.start - top : self.rows.stop - top]
+        maps[:, :, self.rows] = self.trim(part)
         return maps
 
 
@@ -62,10 +74,19 @@ def split_for_detector(shape: tuple[int, int]) -> Iterator[Strip]:
     return _split_rows(height, n_rows, _DETECTOR_OVERLAP)
 
 
-def split_for_features(shape: tuple[int, int], model: SuperpixelModel) -> Iterator[Strip]:
-    """Yield the strips of an image (H, W) for the feature networks of a model."""
+def split_for_conversion(shape: tuple[int, int]) -> Iterator[Strip]:
+    """Yield the strips of an image (H, W) for an operation on single pixels."""
     height, width = shape
-    if height * width > WHOLE_PIXELS and (overlap := measure_overlap(model)) is not None:
+    n_rows = height if height * width <= WHOLE_PIXELS else max(1, _STRIP_PIXELS // width)
+    return _split_rows(height, n_rows, 0)
+
+
+def split_for_features(
+    shape: tuple[int, int], model: SuperpixelModel, network: Callable[..., Tensor]
+) -> Iterator[Strip]:
+    """Yield the strips of an image (H, W) for `pixel_features` or `extra_features` of a model."""
+    height, width = shape
+    if height * width > WHOLE_PIXELS and (overlap := measure_overlap(model, network)) is not None:
         return _split_rows(height, _count_rows(width, _STRIP_PIXELS, overlap), overlap)
     return _split_rows(height, height, 0)
 
@@ -82,7 +103,7 @@ def _split_rows(height: int, n_rows: int, overlap: int) -> Iterator[Strip]:
 
 
 @torch.no_grad()
-def measure_overlap(model: SuperpixelModel) -> int | None:
+def measure_overlap(model: SuperpixelModel, network: Callable[..., Tensor]) -> int | None:
     """Return how many rows of context give a strip the features of the whole image; None if no number does.
 
     The overlap is measured on random input, because the layers of a network do not reveal functional pooling,
@@ -99,8 +120,8 @@ def measure_overlap(model: SuperpixelModel) -> int | None:
         channels = 10 * torch.randn(size, generator=generator, dtype=weight.dtype, device="cpu")
         channels = to_device(channels, weight.device)
         with full_precision(weight.device):
-            whole = model.pixel_features(channels)[:, :, top:bottom]
-            part = model.pixel_features(channels[:, :, top:bottom], Window(top, height))
+            whole = network(channels)[:, :, top:bottom]
+            part = network(channels[:, :, top:bottom], Window(top, height))
         error = (part - whole)[:, :, overlap:-overlap].abs().max()
         if error <= _TOLERANCE * whole[:, : model.n_learned_features].std():
             return overlap

@@ -105,8 +105,7 @@ class Clustering:
             parts=stack.find_parts(leaves),
         )
         _check_features(graph.means.min(), graph.means.max())
-        n_head = 0 if self.model.head is None else self.model.head.N_FEATURES
-        columns = Columns.from_counts(self.model.n_learned_features, len(features), n_head)
+        columns = Columns.from_groups(self.model.n_learned_features, maps.groups)
         graph.means[:, columns.position] *= plan.options.pos_scale_dist * plan.merge_pos_scale
         if maps.embedding is not None:
             embedding = average_regions(leaves, graph.sizes, maps.embedding[0], sample_step, graph.parts)

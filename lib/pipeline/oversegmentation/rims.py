@@ -50,10 +50,10 @@ def dissolve_rims(graph: RegionGraph, features: Tensor, cell_width: float) -> Re
 def find_rims(graph: RegionGraph, cell_width: float) -> np.ndarray:
     """Return whether each region is thin and has features between those of its neighbors, (n_regions,).
 
-    The color, the extra features and those of a head are tested separately, so that a line in any is kept.
+    The color, the extra features and each further group are tested separately, so that a line in any is kept.
     """
     is_rim = graph.widths() < _MAX_WIDTH * cell_width
-    for columns in (graph.columns.color, graph.columns.extra, graph.columns.head):
+    for columns in (graph.columns.color, graph.columns.extra, *graph.columns.others):
         is_rim &= _measure_one_sidedness(graph, graph.means[:, columns]) < _MAX_ONE_SIDEDNESS
     return is_rim
 

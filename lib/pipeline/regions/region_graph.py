@@ -1,6 +1,6 @@
 """The region adjacency graph: connected regions, their mean features, and the boundaries between them."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -45,16 +45,18 @@ class Columns(NamedTuple):
     position: slice = slice(18, 20)  # scaled row and column
     extra: slice = slice(20, 20)  # the embedding and the features of extra channels
     merge_only: slice = slice(20, 20)  # features that are not clustered, such as surface normals
-    head: slice = slice(20, 20)  # the weighted embedding of an accurate model
+    others: tuple[slice, ...] = ()  # each further group of features, such as the embedding of a head
 
     @classmethod
-    def from_counts(cls, n_learned: int, n_pixel_features: int, n_head: int = 0) -> "Columns":
-        """Return the columns for the numbers of learned features, of all clustered ones, and of a head's."""
+    def from_groups(cls, n_learned: int, groups: Mapping[str, slice]) -> "Columns":
+        """Return the columns for a number of learned features, and the `groups` of `PixelMaps`."""
         color = slice(n_learned, n_learned + 3)
         position = slice(color.stop, color.stop + 2)
-        extra = slice(position.stop, max(position.stop, n_pixel_features - n_head))
-        head = slice(extra.stop, n_pixel_features)
-        return cls(slice(0, n_learned), color, position, extra, slice(n_pixel_features, None), head)
+        of_channels = [each for name, each in groups.items() if name in ("extra", "guide")]
+        extra = slice(of_channels[0].start, of_channels[-1].stop) if of_channels else slice(0)
+        others = tuple(each for name, each in groups.items() if name not in ("base", "extra", "guide"))
+        merge_only = slice(max(each.stop for each in groups.values()), None)
+        return cls(slice(0, n_learned), color, position, extra, merge_only, others)
 
 
 class RegionGraph(NamedTuple):
