@@ -1,4 +1,4 @@
-"""Measure the object IoU of a flow model with and without a frame gap, on slow and on fast videos.
+"""Measure the object IoU of a flow model with and without a frame gap, at both resolutions.
 
 A few evenly spaced annotated frames of each video count, which lie at least a gap away from its ends. The
 videos are shortened as in benchmark_own_videos.py. Scores are averaged within each video first.
@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from benchmarks.benchmark_own_videos import shorten
-from benchmarks.control import Control
+from benchmarks.control import load_control
 from benchmarks.convert_videos import VOID_LABEL, Video, read_videos
 from lib import cli
 from lib.cli.types import existing_dir, weight_file
@@ -23,6 +23,7 @@ from lib.metrics import score_label_maps
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.sources import flows_of_images
 from lib.runtime.defaults import VOID
+from lib.segmenter import at_base_resolution
 from ssn_superpixels import Segmenter
 
 GAP, N_SPIXELS = 4, 50
@@ -65,17 +66,23 @@ def main(argv: Sequence[str] | None = None) -> dict[str, float]:
     parser.add_argument("--control", type=weight_file, help="also evaluate this result of train_control.py")
     args = parser.parse_args(argv)
 
-    model, fine = (Segmenter.from_checkpoint(args.weights, reduce=reduce) for reduce in (None, 1))
-    methods = {"default": (model, 1), "gap": (model, GAP), "gap and reduce 1": (fine, GAP)}
+    half = at_base_resolution(Segmenter.from_checkpoint(args.weights))
+    full = Segmenter.from_checkpoint(args.weights, reduce=1)
+    methods = {
+        "half": (half, 1),
+        "half with gap": (half, GAP),
+        "full": (full, 1),
+        "full with gap": (full, GAP),
+    }
     if args.control:
-        methods["control"] = Control.from_checkpoint(args.control), 1
+        methods["control"] = load_control(args.control), 1
     videos = shorten(args.dataset, read_videos(args.dataset, args.source))
     rows = [score_video(video, N_FRAMES[args.dataset], methods) for video in videos]
     scores = {name: mean(row[name] for row in rows) for name in methods}
     for name, score in scores.items():
-        error = standard_error([row[name] - row["default"] for row in rows])
-        difference = f"{score - scores['default']:+.3f} ± {np.nan if error is None else error:.3f}"
-        print(f"{name}: object IoU {score:.3f}, {difference} compared with the default")
+        error = standard_error([row[name] - row["half"] for row in rows])
+        difference = f"{score - scores['half']:+.3f} ± {np.nan if error is None else error:.3f}"
+        print(f"{name}: object IoU {score:.3f}, {difference} compared with half resolution")
     return scores
 
 

@@ -1,8 +1,11 @@
-"""Run the control of a flow model on the grid of that model."""
+"""Run the control of a flow model on the grid of that model, and at either of two resolutions."""
 
+from pathlib import Path
 from typing import Any
 
+from lib.checkpoints.weights import add_head, load_model
 from lib.pipeline.plan import Plan, Planner
+from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter, _Stages
 
 
@@ -20,3 +23,21 @@ class Control(Segmenter):
 
     def _select_stages(self) -> _Stages:
         return super()._select_stages()._replace(planner=_FinePlanner(self.model, self._options))
+
+
+def load_control(
+    path: Path | str, *, with_head: bool = False, is_fine: bool = True, **options: Any
+) -> Control:
+    """Load a result of train_control.py, optionally with a copy of the head of `accurate`.
+
+    If `is_fine`, the control has the resolution of `accurate_flow`, and otherwise that of `fast`. `options`
+    are those of `Segmenter`. Raises an InputError if the model takes flow.
+    """
+    loaded = load_model(path)
+    if loaded.model.inputs.is_flow:
+        raise InputError(f"the control must not take flow, but {path} does")
+    if with_head:
+        loaded = add_head(loaded, load_model("accurate").model.head)
+    if is_fine:
+        loaded.model.pipeline = loaded.model.pipeline.with_fine_frames(with_head=True)
+    return Control(loaded.model, loaded.scales, merging=loaded.merging, **options)

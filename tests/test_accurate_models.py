@@ -45,7 +45,7 @@ def encoder_inputs():
 
 
 def encode(model, image=IMAGE, **inputs):
-    segmenter = model if isinstance(model, Segmenter) else Segmenter.from_checkpoint(model)
+    segmenter = model if isinstance(model, Segmenter) else Segmenter.from_checkpoint(model, reduce=2)
     return segmenter.encode(segmenter.prepare(image, **inputs), 50)
 
 
@@ -92,9 +92,9 @@ def test_checkpoints_and_copies_hold_only_the_head_in_addition():
 
 
 @pytest.mark.parametrize(
-    ("reduce", "shape"), [(1, (544, 608)), (2, (288, 320)), (3, (192, 224)), (4, (160, 160))]
+    ("reduce", "shape"), [(1, (288, 320)), (2, (288, 320)), (3, (192, 224)), (4, (160, 160))]
 )
-def test_the_encoder_has_twice_the_resolution(reduce, shape, encoder_inputs):
+def test_the_encoder_has_twice_the_default_or_a_lower_resolution(reduce, shape, encoder_inputs):
     result = Segmenter.from_checkpoint("accurate", reduce=reduce)(IMAGE, 20)
     assert encoder_inputs == [shape]
     assert (result.labels.shape, result.n_measured) == (IMAGE.shape[:2], 20)

@@ -25,10 +25,10 @@ class FullResolutionPlanner(Planner):
     def _find_window(self, picture: Picture) -> None:
         return None
 
-    def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int]:
+    def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int, int]:
         spixel_width = math.sqrt(area.n_pixels / n_spixels)
         factor = choose_factor(self.model, area.shape, spixel_width, self.options.reduce)
-        return factor, factor
+        return factor, factor, factor
 
 
 class FragmentClustering(Clustering):

@@ -77,6 +77,7 @@ class Options(NamedTuple):
     fine_factor: float | None
     merge_pos_scale: float | None
     reduce: int | None
+    with_fine_frames: bool = True  # False gives a flow model the resolution of its base.
 
     def is_merged(self, n_spixels: int) -> bool:
         """Return True unless the `fine_factor` for a number of superpixels disables region merging."""
@@ -143,6 +144,7 @@ class Plan(NamedTuple):
 
     # The boundary detector and the head
     with_head: bool
+    head_factor: int  # by which its outputs are downsampled; its encoder has twice their resolution
     with_contours: bool  # True if the boundary map is used
     detector_factor: int  # downsamples its input further, unless a fusion network takes its features
     n_detector_stages: int | None  # see `ContourNetwork.detect`; a fusion network needs all of them
@@ -151,6 +153,7 @@ class Plan(NamedTuple):
     merge_pos_scale: float
     contour_weight: float
     thin_width: float
+    refinement_weight: float  # scales the feature term of boundary refinement
     doubles_labels: bool  # If False, labels are upsampled with a joint bilateral filter.
     uses_ward: bool = False  # see `merge_cost`
 
@@ -166,22 +169,26 @@ class Plan(NamedTuple):
         return min(self.area.count_cells(min(n_fine, n_pixels)), max_cells), math.sqrt(n_pixels / n_fine)
 
 
-class Savings(NamedTuple):
-    """Changes to the settings of a model that trade accuracy for time. The defaults change nothing."""
+class Adjustments(NamedTuple):
+    """Changes to the settings of a model at another resolution than usual. The defaults change nothing."""
 
     fine_factor: float = 1  # The first three fields multiply the setting of the same name.
     fine_width: float = 1
     n_refinement_rounds: float = 1
     min_fine_factor: float = 1
     n_detector_stages: int | None = None
+    refinement_weight: float = 1
 
 
 # These apply if `reduce` downsamples an image more than a half-resolution model would. Upsampling then
 # smooths the boundaries, so they need less refinement. Two of the four stages of the detector save a quarter
 # of all time, and cost 0.001 ASA at 200 superpixels. The values were chosen on BSDS500 val at `reduce=4`.
-LOW_RESOLUTION = Savings(
+LOW_RESOLUTION = Adjustments(
     fine_factor=0.5, fine_width=4 / 3, n_refinement_rounds=0.25, min_fine_factor=2, n_detector_stages=2
 )
+# At a higher resolution than usual, a boundary has to move across more pixels, whose features are noisier. On
+# DAVIS 2016 val, these values restore most of the compactness, and cost no accuracy.
+HIGH_RESOLUTION = Adjustments(n_refinement_rounds=2, refinement_weight=0.25)
 
 
 @dataclass(frozen=True)
@@ -203,19 +210,23 @@ class Planner:
         fine_factor, merge_pos_scale, contour_weight = options.merging.at(n_in_area)
         is_merged = request.connected and options.is_merged(n_in_area)
 
-        wanted_factor, usual_factor = self._choose_factors(area, n_in_area)
-        factor = int(min(wanted_factor, max_factor)) if is_merged else 1
+        wanted_factor, usual_factor, head_factor = self._choose_factors(area, n_in_area)
+        max_factor = max_factor if is_merged else 1
+        factor = int(min(wanted_factor, max_factor))
         factor = factor if encoded is None else encoded.factor
-        is_reduced = min(factor, wanted_factor) > max(pipeline.downsampling, usual_factor)
-        savings = LOW_RESOLUTION if is_reduced else Savings()
+        adjustments = Adjustments()
+        if min(factor, wanted_factor) > max(pipeline.downsampling, usual_factor):
+            adjustments = LOW_RESOLUTION
+        elif wanted_factor < usual_factor:
+            adjustments = HIGH_RESOLUTION
         area = area.downsample(factor)
         n_fine = n_guided_fine = n_in_area
         if is_merged:
-            n_fine, n_guided_fine = self._count_fine(area, n_in_area, fine_factor, savings)
+            n_fine, n_guided_fine = self._count_fine(area, n_in_area, fine_factor, adjustments)
 
         # The features place narrow superpixels better than the detector does.
         is_wide = width >= pipeline.min_spixel_width * pipeline.downsampling
-        n_rounds = round(savings.n_refinement_rounds * pipeline.n_refinement_rounds)
+        n_rounds = round(adjustments.n_refinement_rounds * pipeline.n_refinement_rounds)
         return Plan(
             request,
             options,
@@ -232,13 +243,15 @@ class Planner:
             n_guided_fine=n_guided_fine,
             min_cell_area=_MIN_CELL_AREA if is_merged else 1,
             with_head=self.model.with_head,
+            head_factor=max(factor, int(min(head_factor, max_factor))),
             with_contours=is_merged and self.model.contours is not None and is_wide and contour_weight > 0,
             # At full resolution, the detector would add half to the time, and gain only about 0.001 ASA.
-            detector_factor=usual_factor if options.reduce == 1 else 1,
-            n_detector_stages=savings.n_detector_stages,
+            detector_factor=usual_factor if wanted_factor == 1 and options.reduce in (None, 1) else 1,
+            n_detector_stages=adjustments.n_detector_stages,
             merge_pos_scale=merge_pos_scale if options.merge_pos_scale is None else options.merge_pos_scale,
             contour_weight=contour_weight,
             thin_width=choose_thin_width((width / factor) ** 2),
+            refinement_weight=adjustments.refinement_weight,
             doubles_labels=factor.bit_count() == 1,
         )
 
@@ -267,7 +280,7 @@ class Planner:
         return area, max(round(area.n_pixels / float(size) ** 2), len(quotas.counts)), None
 
     def _count_fine(
-        self, area: Area, n_spixels: int, fine_factor: float, savings: Savings
+        self, area: Area, n_spixels: int, fine_factor: float, adjustments: Adjustments
     ) -> tuple[int, int]:
         """Return the number of fine superpixels without and with extra channels."""
         # Rounding the count up lets all requests with the same network input share one oversegmentation.
@@ -275,22 +288,25 @@ class Planner:
         if self.options.fine_factor is not None:
             n_fine = int(self.options.fine_factor * n_rounded)
             return n_fine, n_fine
-        n_fine = int(max(savings.fine_factor * fine_factor, savings.min_fine_factor) * n_rounded)
+        n_fine = int(max(adjustments.fine_factor * fine_factor, adjustments.min_fine_factor) * n_rounded)
         n_guided_fine = _limit_width(n_fine, area, self.model.fine_width / pipeline.downsampling)
         if pipeline.fine_width is None:
             return n_fine, n_guided_fine
         affordable_width = round(math.sqrt(area.n_pixels / _MAX_FINE_COUNT))
-        max_width = max(savings.fine_width * pipeline.fine_width, affordable_width)
+        max_width = max(adjustments.fine_width * pipeline.fine_width, affordable_width)
         return _limit_width(n_fine, area, max_width), n_guided_fine
 
-    def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int]:
-        """Return the factor that the options ask for, and the factor that the model would choose."""
+    def _choose_factors(self, area: Area, n_spixels: int) -> tuple[int, int, int]:
+        """Return the factor that the options ask for, that of the model for RGB, and that of its head."""
         # A higher resolution for the narrow superpixels in a mask would cost more than the whole image does.
         usual = choose_factor(self.model, area.shape, math.sqrt(math.prod(area.shape) / n_spixels))
+        settings = self.model.pipeline
+        settings = settings if self.options.with_fine_frames else settings.without_fine_frames()
+        of_head = 1 if math.prod(area.shape) <= settings.max_fine_pixels else usual
         if self.options.reduce is None:
-            return usual, usual
+            return max(1, of_head // settings.frame_scale), usual, of_head
         spixel_width = math.sqrt(area.n_pixels / n_spixels)
-        return choose_factor(self.model, area.shape, spixel_width, self.options.reduce), usual
+        return choose_factor(self.model, area.shape, spixel_width, self.options.reduce), usual, of_head
 
 
 def choose_factor(

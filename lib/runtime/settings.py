@@ -11,6 +11,7 @@ from lib.runtime.errors import InputError
 # A number is finite and at least 0, except for these settings. Those without a limit may even be NaN.
 _LOWEST: dict[str, float | None] = {
     **dict.fromkeys(("n_iter", "sample_step", "downsampling", "reduce", "fine_factor", "spixel_size"), 1),
+    "frame_scale": 1,
     **dict.fromkeys(("fine_width", "min_spixel_width", "extra_std"), 1e-30),
     **dict.fromkeys(("extra_mean", "extra_missing", "best_score", "counted_score", "scores")),
     "validated_step": -1,

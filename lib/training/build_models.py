@@ -47,6 +47,7 @@ def build_flow_composite(base: LoadedModel, **arguments: Any) -> LoadedModel:
     fusion = {"n_extra_features": 4, "embedding_weight": 85.0, "boundary_weight": 4.0}
     if base.model.with_contours:
         arguments.setdefault("takes_neighbors", True)
+        arguments.setdefault("pipeline", base.model.pipeline.with_fine_frames(with_head=base.model.with_head))
     return _build_composite(base, fusion, n_extra_channels=N_FLOW_CHANNELS, takes_flow=True, **arguments)
 
 

@@ -29,7 +29,7 @@ from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter, add_features
+from lib.segmenter import Segmenter, add_features, at_base_resolution
 from lib.superpixels import Superpixels
 from lib.video.tracks import MEMORY, Tracks
 
@@ -176,7 +176,7 @@ class Tracker:
             neighbors = Neighbors(previous=None if step is None else self._previous_raw)
             inputs = replace(inputs, flow=FrameFlow(np.concatenate([-backward, backward], axis=2), neighbors))
         picture = self._segmenter.prepare(inputs)
-        maps = self._segmenter.encode(picture, self._n_spixels)
+        maps = at_base_resolution(self._segmenter).encode(picture, self._n_spixels)
         result = self._link(maps, self._segmenter.oversegment(maps, self._n_spixels), step, with_features)
         self._plain_result = result._replace(is_shot_change=False) if is_plain else None
         self._previous_raw = deepcopy(image)

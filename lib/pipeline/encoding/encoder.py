@@ -117,9 +117,8 @@ class Encoder:
                 [Picture(each.small.array).downsample(run.detector_factor).array for each in group]
             )
         if plan.with_head:
-            head_input = HeadInput(
-                self._load([resize_for_head(each.picture.array, plan.factor) for each in group])
-            )
+            resized = self._load([resize_for_head(each.picture.array, plan.head_factor) for each in group])
+            head_input = HeadInput(resized, stride=plan.head_factor / plan.factor)
         guide = self._load([each.guidance.features() for each in group])
         encoding = self.model.encode(
             channels, images, descriptors, head_input, guide=guide, weight=self.weight, run=run

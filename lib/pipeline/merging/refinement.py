@@ -86,7 +86,7 @@ def settle_borders(graph: RegionGraph, regions: np.ndarray, period: int | None =
         # |p - a|^2 - |p - b|^2 = (b - a) (2 p - a - b) for a pixel p and the region means a and b.
         one, other = features.take(own, axis=0), features.take(across, axis=0)
         values = 2 * pixel_features.take(pixel - 2 * (pixel // stride) - width - 1, axis=0) - one - other
-        feature_gain = _FEATURE_WEIGHT * np.einsum("nc,nc->n", other - one, values)
+        feature_gain = graph.refinement_weight * _FEATURE_WEIGHT * np.einsum("nc,nc->n", other - one, values)
         moves = moves[:, gain[kept] + np.minimum(feature_gain + _FEATURE_TOLERANCE, 0) > _MIN_GAIN]
         pixel, own, across, row, col, _ = moves
         # Adjacent pixels must not move in the same round. Their parity decides which one has priority.

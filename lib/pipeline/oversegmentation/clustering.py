@@ -114,8 +114,9 @@ class Clustering:
                 graph = graph._replace(embeds_motion=True, n_motion_features=self.model.n_motion_features)
         if objects is not None:
             graph = graph._replace(objects=label_of_regions(leaves, objects))
-        cost = {name: getattr(plan, name) for name in ("contour_weight", "thin_width", "uses_ward")}
-        return graph._replace(columns=columns, settings=plan.pipeline, **cost)
+        names = "contour_weight", "thin_width", "refinement_weight", "uses_ward"
+        merging = {name: getattr(plan, name) for name in names}
+        return graph._replace(columns=columns, settings=plan.pipeline, **merging)
 
     def _find_labels(self, batch: Sequence[PixelMaps]) -> np.ndarray:
         """Return the most likely fine superpixel of each pixel, (B, h, w); `OUTSIDE` beyond the mask."""

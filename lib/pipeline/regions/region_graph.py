@@ -71,6 +71,7 @@ class RegionGraph(NamedTuple):
     settings: PipelineSettings = PipelineSettings()  # as resolved for this image
     contour_weight: float = 1.0  # see `MergeSettings`
     thin_width: float = 5.0  # in pixels; the cost of merging a narrower region falls with its width
+    refinement_weight: float = 1.0  # scales the feature term of boundary refinement
     uses_ward: bool = True  # If False, a boundary map selects `boundary_cost` instead of Ward's linkage.
     objects: np.ndarray | None = None  # (n_regions,), int32: component of the mask constraints
     settled: np.ndarray | None = None  # (n_regions,), int32: superpixel after boundary refinement

@@ -13,7 +13,7 @@ from lib.optflow.window import MAX_COPIES, FrameWindow
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.runtime.defaults import DEFAULT_FRAME_STEP, VOID
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmenter import Segmenter, at_base_resolution
 from lib.superpixels import Superpixels
 from lib.video.discovery.motion import check_motion_channels
 from lib.video.linking import N_SPIXELS, default_flow
@@ -107,5 +107,5 @@ class VideoSource:
                     images.__getitem__, len(images), settings, None, value_range, joins_copies=True
                 )
                 inputs = replace(inputs, flow=window.read(idx - first))
-            self._latest = (idx, n_spixels), self.segmenter(inputs, n_spixels)
+            self._latest = (idx, n_spixels), at_base_resolution(self.segmenter)(inputs, n_spixels)
         return self._latest[1]
