@@ -31,6 +31,10 @@ _MAX_REMAINDER = 0.9  # of the error without any flow; a flow that leaves more e
 # Flow may be stored for another resolution, divided by 20 as for FlowNet, or in the 64ths of KITTI.
 _FACTORS = 1 / 64, 1 / 20, 1 / 8, 1 / 4, 1 / 2, 2, 4, 8, 20
 _MAX_SCALED_RATIO = 0.6  # Estimates fall short of fast motion, so another scale must fit much better.
+_MIN_CHANGE = 5  # A pixel has changed if it differs by this multiple of the median difference of two frames.
+# In such pixels, flow that is too short by more than this factor leaves this fraction of the error without
+# any flow. An estimate that loses some of the fast objects leaves less.
+_MAX_SHORTFALL, _MIN_SHORT_REMAINDER = 2, 0.8
 # A frame can contradict flow that moves this fraction of its pixels by more than this many pixels, and only
 # by a warping error of more gray values than this.
 _MIN_JUDGED_AREA, _MIN_JUDGED_SPEED, _MIN_CONTRADICTION = 0.01, 1, 5
@@ -125,7 +129,11 @@ def are_related(frame: np.ndarray, other: np.ndarray) -> bool:
 
 
 def _find_better_scale(pairs: Sequence[FramePair]) -> str | None:
-    """Return the factor with which flow fits most of its frames clearly better, or None."""
+    """Return the factor with which flow fits most of its frames clearly better, or None.
+
+    With a fixed camera, the noise of the static pixels hides the errors of the few moving ones. So the pixels
+    that change are also compared alone, and frames without motion abstain.
+    """
     if not pairs:
         return None
     height, width = pairs[0][1].shape
@@ -134,15 +142,33 @@ def _find_better_scale(pairs: Sequence[FramePair]) -> str | None:
         "the size of the frames": (height, width),
         "half the size of the frames": (height / 2, width / 2),
     }
-    ratios = {}
-    for name, scale in scales.items():
-        transforms = np.stack([np.eye(2), np.zeros((2, 2)), np.diag(scale)])
-        errors = np.array([_measure_errors(*pair, transforms) for pair in pairs])
-        own, zero, scaled = errors.T
-        is_better = (scaled < _MAX_SCALED_RATIO * own) & (scaled < _MAX_SCALED_RATIO * zero)
-        if 2 * is_better.sum() > len(pairs):
-            ratios[name] = scaled.sum() / own.sum()
-    return min(ratios, key=ratios.__getitem__, default=None)
+    for voters in (pairs, list(filter(None, map(_keep_changes, pairs)))):
+        ratios = {}
+        for name, scale in scales.items():
+            # A wrong direction must fit worse, because any long vector leads away from a light that turns on.
+            transforms = np.concatenate([_TRANSFORMS[:2], _TRANSFORMS[[0, 2]] * scale])
+            errors = np.reshape([_measure_errors(*pair, transforms) for pair in voters], (-1, 4))
+            own, zero, scaled, opposite = errors.T
+            is_better = scaled < _MAX_SCALED_RATIO * np.min([own, zero, opposite], axis=0)
+            if voters is not pairs and max(scale) > _MAX_SHORTFALL:
+                is_better &= own > _MIN_SHORT_REMAINDER * zero
+            if 2 * is_better.sum() > np.count_nonzero(own):  # The error is 0 if the flow moves no pixels.
+                ratios[name] = scaled.sum() / own.sum()
+        if ratios:
+            return min(ratios, key=ratios.__getitem__)
+    return None
+
+
+def _keep_changes(pair: FramePair) -> FramePair | None:
+    """Set the flow to zero except where the frames differ far more than usual; None if they hardly do."""
+    flow, frame, other = pair
+    if frame.shape != other.shape:
+        return None
+    changes = np.abs(other - frame)
+    is_changed = changes > _MIN_CHANGE * (np.median(changes[::_STEP, ::_STEP]) + _NOISE)
+    if np.count_nonzero(is_changed[::_STEP, ::_STEP]) < _MIN_MOVING:
+        return None
+    return flow * is_changed[..., None], frame, other
 
 
 def _contradicts(flow: np.ndarray, frame: np.ndarray, other: np.ndarray) -> bool:

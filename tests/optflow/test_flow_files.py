@@ -10,6 +10,7 @@ import h5py
 import numpy as np
 import pytest
 from PIL import Image
+from scipy.ndimage import gaussian_filter
 from skimage.data import astronaut
 
 import estimate_optflow
@@ -277,6 +278,35 @@ def test_flow_of_another_scale_is_rejected(tmp_path, factor):
         write_flow(tmp_path / f"flow/{idx}.npy", *np.multiply(factor, (2, 4)))
     with pytest.raises(InputError, match="fits clearly better when it is multiplied by"):
         flows_of_images(sorted((tmp_path / "clip").iterdir()), FlowSettings("medium", [tmp_path / "flow"]))
+
+
+def write_fixed_camera(folder, factor, *, has_light=False):
+    """Write a noisy clip in which a small object moves only at the end, and its noisy flow times a factor."""
+    rng, (rows, cols) = np.random.default_rng(0), np.indices((96, 128))
+    texture, frames = gaussian_filter(rng.normal(128, 250, (200, 200)), 2), []
+    for idx, shift in enumerate([0, 0, 0, 0, 3]):
+        is_object = (np.abs(rows - 50) < 16) & (np.abs(cols - 60 - shift) < 16) & (not has_light)
+        gray = np.where(is_object, texture[rows + 100, cols + 50 - shift], texture[rows, cols])
+        gray[20:32, 10:70] += 100 * (has_light and idx == 4)
+        frames.append(np.uint8((gray[..., None] + rng.normal(0, 3, (96, 128, 3))).clip(0, 255)))
+        flow = rng.normal(0, 0.1, (96, 128, 2)) + (0.2 if has_light else 0)
+        flow[..., 0] += 3 * (is_object & (idx == 3))
+        if idx < 4:
+            (folder / "flow").mkdir(exist_ok=True)
+            np.save(folder / f"flow/{idx}.npy", np.float32(factor * flow))
+    write_frames(folder / "clip", frames)
+    return sorted((folder / "clip").iterdir()), FlowSettings("medium", [folder / "flow"])
+
+
+@pytest.mark.parametrize("factor", [1 / 20, 4, 1 / np.array([128, 96])])
+def test_a_wrong_scale_is_noticed_with_a_fixed_camera(tmp_path, factor):
+    with pytest.raises(InputError, match="fits clearly better when it is multiplied by"):
+        flows_of_images(*write_fixed_camera(tmp_path, factor))
+
+
+@pytest.mark.parametrize("has_light", [False, True])
+def test_correct_flow_of_a_fixed_camera_is_accepted(tmp_path, has_light):
+    assert len(flows_of_images(*write_fixed_camera(tmp_path, 1, has_light=has_light))) == 5
 
 
 def test_each_image_pair_gets_the_flow_of_its_number(tmp_path):
