@@ -13,7 +13,7 @@ from lib.files import jpeg2000, pillow, tiff
 from lib.files.gdal import IN_QGIS, Georeference, check_same_grid, read_georeference
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
 from lib.pipeline.preprocessing.contrast import measure_contrast
-from lib.pipeline.preprocessing.image import Array, own_copy, to_channels_last
+from lib.pipeline.preprocessing.image import Array, is_opaque, own_copy, to_channels_last
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.overshoot import ROUNDING, check_overshoot, measure_overshoot
 from lib.pipeline.preprocessing.raw_image import RawImage
@@ -267,7 +267,7 @@ def to_raw_image(stored: StoredImage, name: str, *, bands: Bands | None = None) 
     colors, opacity = pixels, None
     if pixels.shape[2] in (2, 4):
         _, alpha = _split(pixels if has_data is None else np.where(has_data[..., None], pixels, 0))
-        colors, opacity = pixels[..., :-1], None if alpha is None or alpha.min() == 1 else alpha[..., 0]
+        colors, opacity = pixels[..., :-1], None if alpha is None or is_opaque(alpha) else alpha[..., 0]
     has_8_bits = pixels.dtype == np.uint8
     return RawImage(
         colors,

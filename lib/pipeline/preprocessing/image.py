@@ -19,6 +19,7 @@ Focus: TypeAlias = Array | Sequence[tuple[int, int]]  # a map, or points (row, c
 
 _MAX_CHANNELS = 4  # RGB and alpha
 OPAQUE_VALUES = (1, 2**8 - 1, 2**16 - 1)  # alpha of an opaque pixel in floats, 8 bits and 16 bits
+_ALPHA_ROUNDING = 1 / 127  # Resizing may change this fraction of it: two levels in 8 bits, or in bfloat16.
 
 _Frame = TypeVar("_Frame")
 _Result = TypeVar("_Result")
@@ -115,7 +116,7 @@ def split_batch(images: Array, size: int, **maps: Any) -> Iterator[list[dict[str
     expected = f"a batch must have the shape (B, 3, H, W) or (B, 1, H, W), got {tuple(images.shape)}"
     if images.shape[1] > _MAX_CHANNELS and images.shape[3] <= _MAX_CHANNELS:
         raise InputError(f"{expected}; move its channels to the second axis")
-    has_opaque_alpha = images.shape[1] in (2, 4) and _is_opaque(as_array(images[:, -1]))
+    has_opaque_alpha = images.shape[1] in (2, 4) and is_opaque(as_array(images[:, -1]))
     if images.shape[1] not in (1, 3) and not has_opaque_alpha:
         raise InputError(
             f"{expected}; pass depth or other channels as `extra`, and an alpha channel as `mask`"
@@ -183,7 +184,7 @@ def to_channels_last(image: Array) -> np.ndarray:
             is_channels_first = len(pixels) <= _MAX_CHANNELS
         else:  # The fourth band of an array (4, H, W), as rasterio reads it, is usually not alpha.
             is_channels_first = len(pixels) in (1, 3) and pixels.shape[2] > _MAX_CHANNELS
-        if is_channels_first and len(pixels) in (2, 4) and pixels.size and not _is_opaque(pixels[-1]):
+        if is_channels_first and len(pixels) in (2, 4) and pixels.size and not is_opaque(pixels[-1]):
             raise InputError(
                 f"has the shape {pixels.shape}; pass depth or other channels as `extra`, and a batch of gray "
                 f"images as (B, 1, H, W); if its last channel is alpha, pass an array (H, W, {len(pixels)})"
@@ -229,6 +230,7 @@ def own_copy(pixels: np.ndarray, source: object) -> np.ndarray:
     return pixels.copy() if source.flags.writeable else pixels
 
 
-def _is_opaque(alpha: np.ndarray) -> bool:
-    """Return True if all values of a channel are the alpha of an opaque pixel."""
-    return float(alpha.max()) in OPAQUE_VALUES and bool(alpha.min() == alpha.max())
+def is_opaque(alpha: np.ndarray) -> bool:
+    """Return True if all values of a channel are the alpha of an opaque pixel, up to rounding."""
+    low, high = float(alpha.min()), float(alpha.max())
+    return any(max(opaque - low, high - opaque) <= _ALPHA_ROUNDING * opaque for opaque in OPAQUE_VALUES)
