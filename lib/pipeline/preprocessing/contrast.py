@@ -1,6 +1,7 @@
 """Measure the range and the noise of the values of an image, a video, or an image in tiles."""
 
 import math
+import statistics
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
@@ -8,7 +9,6 @@ from functools import reduce
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
-from scipy.ndimage import find_objects, label, maximum_filter
 
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 
@@ -20,12 +20,9 @@ _TAIL = 0.005  # fraction of the values at each end that is searched for isolate
 # A value belongs to a structure if this many pixels of a square window with this side reach it. That includes
 # a line of one pixel, and excludes a cluster of 2x2 hot pixels.
 _MIN_STRUCTURE = 5
-# Stray spots, such as dust, widen the range of the other values at least by this factor. Together,
-# they cover at most a fraction of the area, and each spans at most a fraction of the longer side.
-SPOT_RATIO, _MAX_SPOT_AREA, _MAX_SPOT_SIDE = 3, 0.03, 0.25
-# More spots than this are objects, such as nuclei, unless they widen the range by the extreme factor.
-_MAX_SPOTS, _MAX_EXTREME_SPOTS, _EXTREME_RATIO = 3, 12, 100
-_MIN_HIDDEN_AREA = 0.25  # The other structures cover at least this fraction of the area of the spots.
+_BULK_TAIL = 0.03  # fraction of the values at each end that does not belong to the bulk
+_MIN_EDGE = 7  # An edge is this many standard deviations of the noise high, which noise itself rarely is.
+_FAINT_PERCENTILE = 25  # of the edges; if fewer are faint, the bright spots count as the objects
 _N_FRAMES = 50  # A video keeps the range of this many frames.
 
 
@@ -45,9 +42,11 @@ def join_contrasts(parts: Iterable[tuple[Contrast, ...]]) -> tuple[Contrast, ...
     joined = []
     for of_band in zip(*filter(None, parts), strict=False):
         fields = zip(*of_band, strict=True)
-        lows, highs, *others, margins, scene_lows, scene_highs, clean_lows, clean_highs = fields
-        scene = float(np.mean(margins)), min(scene_lows), max(scene_highs), min(clean_lows), max(clean_highs)
-        joined.append(Contrast._make([min(lows), max(highs), *np.median(others, axis=1).tolist(), *scene]))
+        lows, highs, *others, margins, scene_lows, scene_highs, bulk_lows, bulk_highs, amplitudes = fields
+        scene = float(np.mean(margins)), min(scene_lows), max(scene_highs)
+        amplitude = statistics.median([each for each in amplitudes if each < math.inf] or amplitudes)
+        medians, bulk = np.median(others, axis=1).tolist(), (min(bulk_lows), max(bulk_highs), amplitude)
+        joined.append(Contrast._make([min(lows), max(highs), *medians, *scene, *bulk]))
     return tuple(joined)
 
 
@@ -71,64 +70,42 @@ class VideoContrast:
 
 def _measure_channels(channels: np.ndarray, valid: np.ndarray | None, enough: float) -> Contrast:
     """Measure channels (H, W, C) together. If their quantiles span `enough`, these are the range."""
-    values, differences = _sample(channels, valid)
-    clean = low, high = _measure_range(channels, values, valid, enough)
-    if (spots := _find_spots(channels, values, valid, (low, high))) is not None:
-        clean = _measure_hidden_range(channels, spots, valid, enough) or clean
-    noise = 0.0
-    if differences.size:
-        # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
-        noise = float(np.minimum(differences, _quantiles(differences, 0.75)).mean()) / 0.93
-    lower_quartile, upper_quartile = _quantiles(values, 0.25, 0.75)
-    return Contrast(low, high, lower_quartile, upper_quartile, noise, *_measure_margin(values), *clean)
-
-
-def _measure_range(
-    channels: np.ndarray, values: np.ndarray, valid: np.ndarray | None, enough: float
-) -> tuple[float, float]:
-    """Return the range of the structures in channels (H, W, C), of which `values` are a sorted sample."""
+    grid, differences = _sample(channels, valid)
+    values = np.sort(grid[~np.isnan(grid)])
     low, high = _quantiles(values, _TAIL, 1 - _TAIL)
     if high - low < enough:
         planes = np.moveaxis(channels, 2, 0)
         low -= _find_excess(reduce(np.minimum, planes), np.less, low, valid)
         high += _find_excess(reduce(np.maximum, planes), np.greater, high, valid)
-    return low, high
+    noise = 0.0
+    if differences.size:
+        # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
+        noise = float(np.minimum(differences, _quantiles(differences, 0.75)).mean()) / 0.93
+    quartiles, bulk = _quantiles(values, 0.25, 0.75), _quantiles(values, _BULK_TAIL, 1 - _BULK_TAIL)
+    amplitude = math.inf
+    if bulk[1] - bulk[0] < enough and values[0] < values[-1]:
+        rounding = np.diff(np.unique(values)).min()  # It hides weaker noise.
+        amplitude = _measure_amplitude(grid, max(noise, rounding))
+    return Contrast._make([low, high, *quartiles, noise, *_measure_margin(values), *bulk, amplitude])
 
 
-def _find_spots(
-    channels: np.ndarray, values: np.ndarray, valid: np.ndarray | None, extremes: tuple[float, float]
-) -> np.ndarray | None:
-    """Return the small spots (H, W) that lie far outside the other values, or None."""
-    low, high = _quantiles(values, _MAX_SPOT_AREA, 1 - _MAX_SPOT_AREA)
-    reach = (extremes[1] - extremes[0]) / SPOT_RATIO
-    if high - low >= reach:
-        return None
-    planes = np.moveaxis(channels, 2, 0)
-    with np.errstate(invalid="ignore"):  # Pixels without data may hold anything.
-        excess = np.maximum(
-            reduce(np.maximum, planes) - np.float32(high), np.float32(low) - reduce(np.minimum, planes)
-        )
-    spots, n_spots = label((excess > (high - low) / 2) & (True if valid is None else valid), np.ones((3, 3)))
-    is_stray = np.zeros(n_spots + 1, bool)
-    is_stray[spots[excess > reach]] = True
-    is_stray[0] = False
-    sides = [side.stop - side.start for box in find_objects(spots * is_stray[spots]) if box for side in box]
-    is_extreme = extremes[1] - extremes[0] > _EXTREME_RATIO * (high - low)
-    are_few = 0 < is_stray.sum() <= (_MAX_EXTREME_SPOTS if is_extreme else _MAX_SPOTS)
-    return is_stray[spots] if are_few and max(sides) <= _MAX_SPOT_SIDE * max(spots.shape) else None
+def _measure_amplitude(grid: np.ndarray, noise: float) -> float:
+    """Return the height of the fainter edges in a sample (h, w, C), or inf if it has no edges.
+
+    Smooth shading has no edges, so it does not count as a structure that bright objects could hide.
+    """
+    planes = np.moveaxis(grid, 2, 0)
+    heights = reduce(np.fmax, _filter_maximum(planes) + _filter_maximum(-planes))
+    # The blurred tail of a bright object is not a faint edge, so it counts with the height next to it.
+    edges = _filter_maximum(heights)[heights > _MIN_EDGE * noise]
+    return float(np.percentile(edges, _FAINT_PERCENTILE)) if edges.size else math.inf
 
 
-def _measure_hidden_range(
-    channels: np.ndarray, is_spot: np.ndarray, valid: np.ndarray | None, enough: float
-) -> tuple[float, float] | None:
-    """Return the range without some spots (H, W), or None if the other structures are much smaller."""
-    others = ~maximum_filter(is_spot, _MIN_STRUCTURE) & (True if valid is None else valid)
-    if not others.any():
-        return None
-    values, _ = _sample(channels, others)
-    low, high = _measure_range(channels, values, others, enough)
-    fraction = np.mean(np.abs(values - np.median(values)) > (high - low) / 3)
-    return (low, high) if fraction * others.sum() >= _MIN_HIDDEN_AREA * is_spot.sum() else None
+def _filter_maximum(values: np.ndarray) -> np.ndarray:
+    """Return the maximum of each 3x3 window of maps (..., h, w), without NaN."""
+    padded = np.pad(values, [(0, 0)] * (values.ndim - 2) + [(1, 1), (1, 1)], mode="edge")
+    rows = np.fmax(np.fmax(padded[..., :-2, :], padded[..., 1:-1, :]), padded[..., 2:, :])
+    return np.fmax(np.fmax(rows[..., :-2], rows[..., 1:-1]), rows[..., 2:])
 
 
 def _measure_margin(values: np.ndarray) -> tuple[float, float, float]:
@@ -149,7 +126,7 @@ def _quantiles(values: np.ndarray, *fractions: float) -> list[float]:
 
 
 def _sample(channels: np.ndarray, valid: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
-    """Return some valid values, and their absolute differences to their right neighbors, both sorted."""
+    """Return a grid of pixels, NaN where invalid, and the sorted differences to their right neighbors."""
     n_valid = channels[..., 0].size if valid is None else np.count_nonzero(valid)
     step = math.ceil(math.sqrt(n_valid / _N_SAMPLES)) | 1  # An even step may hit a pattern.
     if valid is not None and not valid[::step, ::step].any():
@@ -158,9 +135,10 @@ def _sample(channels: np.ndarray, valid: np.ndarray | None) -> tuple[np.ndarray,
     left = pixels[:, : right.shape[1]]
     if valid is not None:
         is_pair = valid[::step, :-1:step] & valid[::step, 1::step]
-        pixels, left, right = pixels[valid[::step, ::step]], left[is_pair], right[is_pair]
+        left, right = left[is_pair], right[is_pair]
+        pixels = np.where(valid[::step, ::step, None], pixels, np.nan)
     differences = np.abs(left.astype(np.float64) - right)
-    return np.sort(pixels.astype(np.float64), axis=None), np.sort(differences, axis=None)
+    return pixels.astype(np.float64), np.sort(differences, axis=None)
 
 
 def _find_excess(values: np.ndarray, exceeds: np.ufunc, limit: float, valid: np.ndarray | None) -> float:

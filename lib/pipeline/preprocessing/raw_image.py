@@ -20,8 +20,9 @@ class Contrast(NamedTuple):
     margin: float = 0  # fraction of the values that are one constant far from all others
     scene_low: float = math.inf  # These two are the range without constant extremes.
     scene_high: float = -math.inf
-    clean_low: float = math.inf  # These two are the range without stray spots that lie far outside it.
-    clean_high: float = -math.inf
+    bulk_low: float = -math.inf  # These two are the range of all but a few percent of the values.
+    bulk_high: float = math.inf
+    amplitude: float = math.inf  # height of the fainter edges; inf if there are no edges
 
 
 @dataclass(frozen=True, eq=False)

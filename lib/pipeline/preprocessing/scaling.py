@@ -8,10 +8,11 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, SPOT_RATIO, measure_contrast
+from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
@@ -32,8 +33,29 @@ _FLAT_SPAN = 4 / 255  # So does an automatic range that leaves less of the value
 _SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So does a margin of this fraction that leaves less of the rest.
 
 _MIN_SIGNAL = 6  # Quartiles that are this many standard deviations of the noise apart show structure.
-_MIN_HIDDEN = 8  # So does a range of this many, where Gaussian noise alone spans about 6.
 _N_ROWS = 32  # are converted at once, because float64 for all pixels would take 50 bytes per pixel
+
+# The curve is linear over the extent of the faint structures, and over a margin at each end. The margin is as
+# wide as that extent if the whole range is this many times as wide. It shrinks with the cube of this ratio,
+# so nothing changes up to a ratio of 5. Images of BSDS500 reach 2.1, and those of sparse nuclei 6.1.
+_KNEE_RATIO, _MIN_KNEE_MARGIN = 8, 0.15
+_TAIL_WIDTH = 1 / 3  # of the margin; a wider tail leaves more levels for the extreme values
+
+
+class _Curve(NamedTuple):
+    """A smooth function that keeps the values from `low` to `high`, and is logarithmic beyond them."""
+
+    low: float
+    high: float
+    width: float  # The slope is 1/2 at this distance from the linear part.
+
+    def __call__(self, values: Any) -> Any:
+        linear = np.clip(values, self.low, self.high)
+        excess = values - linear
+        return linear + np.copysign(self.width * np.log1p(np.abs(excess) / self.width), excess)
+
+
+_LINEAR = _Curve(-math.inf, math.inf, 1)
 
 
 def scale_image(
@@ -42,9 +64,9 @@ def scale_image(
     """Map the stored values of an image to RGB between black and white.
 
     Without `value_range`, an image of ordinary contrast keeps the range of its bit depth. Any other image is
-    stretched, so that noise is not amplified much. It clips only isolated pixels, and stray spots that would
-    hide the other structures. Separate bands are stretched one by one. The mapping is linear, and values are
-    rounded after it.
+    stretched, so that noise is not amplified much. Only isolated pixels are clipped. The mapping is linear,
+    except that a few extreme values are compressed if they would hide the other structures. Separate bands
+    are stretched one by one, and values are rounded last.
 
     Parameters
     ----------
@@ -70,10 +92,10 @@ def scale_image(
     if value_range is not None and not _is_for_other_bits(image, contrast, value_range):
         _warn_if_blank(image, contrast, value_range)
         return _map_values(image, [value_range])
-    contrast = tuple(_without_spots(each, is_float=image.colors.dtype.kind == "f") for each in contrast)
-    ranges = [_choose_range(image, each) for each in contrast]
-    _report_ranges(image, contrast, ranges)
-    return _map_values(image, ranges)
+    curves = [_choose_curve(image, each) for each in contrast]
+    ranges = [_choose_range(image, each, curve) for each, curve in zip(contrast, curves, strict=True)]
+    _report_ranges(image, contrast, ranges, curves)
+    return _map_values(image, ranges, curves)
 
 
 def scale_like(
@@ -105,20 +127,28 @@ def check_value_range(value_range: ValueRange | None) -> None:
         raise InputError(text, parameter="value_range")
 
 
-def _without_spots(contrast: Contrast, *, is_float: bool) -> Contrast:
-    """Return the contrast without stray spots if they hide other structures, and are not the objects."""
-    span = contrast.clean_high - contrast.clean_low
-    noise = contrast.noise if is_float else max(contrast.noise, 1)  # Rounding hides weaker noise.
-    if _MIN_HIDDEN * noise < span < (contrast.high - contrast.low) / SPOT_RATIO:
-        return contrast._replace(low=contrast.clean_low, high=contrast.clean_high)
-    return contrast
+def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
+    """Return a curve that compresses a few extreme values, such as beads, if they would hide the others."""
+    extent = max(contrast.bulk_high - contrast.bulk_low, contrast.amplitude)
+    span = contrast.high - contrast.low
+    if extent >= span:
+        return _LINEAR
+    margin = extent * max((_KNEE_RATIO * extent / span) ** 3, _MIN_KNEE_MARGIN)
+    # Sparse structures lie outside the bulk, on either side.
+    low, high = contrast.bulk_high - extent - margin, contrast.bulk_low + extent + margin
+    curve = _Curve(low, high, _TAIL_WIDTH * margin)
+    # An image that keeps an ordinary contrast would not be stretched, so it would gain nothing.
+    limit = span if image.white is None or image.has_separate_bands else ORDINARY_SPAN * image.white
+    is_reached = contrast.low < low or high < contrast.high
+    return curve if is_reached and curve(contrast.high) - curve(contrast.low) < limit else _LINEAR
 
 
-def _choose_range(image: RawImage, contrast: Contrast) -> ValueRange:
-    """Return the values that become black and white. A gain is the reciprocal of their difference."""
-    low, span = contrast.low, contrast.high - contrast.low
+def _choose_range(image: RawImage, contrast: Contrast, curve: _Curve) -> ValueRange:
+    """Return the curved values that become black and white. A gain is the reciprocal of their difference."""
+    low, high = float(curve(contrast.low)), float(curve(contrast.high))
+    span = high - low
     is_float = image.colors.dtype.kind == "f"
-    step = float(np.finfo(image.colors.dtype).eps) * max(abs(low), abs(contrast.high)) if is_float else 1
+    step = float(np.finfo(image.colors.dtype).eps) * max(abs(low), abs(high)) if is_float else 1
     white = image.white or _guess_white(contrast, is_float=is_float)
     if span < step or span == 0:
         return (0, white) if white else (low, low + abs(low) + 1)
@@ -143,19 +173,24 @@ def _guess_white(contrast: Contrast, *, is_float: bool) -> float | None:
     return next((white for white in whites if contrast.low >= 0 and contrast.high <= white), None)
 
 
-def _map_values(image: RawImage, ranges: Sequence[ValueRange]) -> np.ndarray:
-    """Map the range of each channel, or one range for all, to black and white; see `scale_image`."""
+def _map_values(image: RawImage, ranges: Sequence[ValueRange], curves: Sequence[_Curve] = ()) -> np.ndarray:
+    """Apply the curve of each channel, or one for all, and map their ranges to black and white."""
     colors, (black, white) = image.colors, np.array(ranges, np.float64).T
     is_plain = image.has_data is None and image.opacity is None and not image.is_inverted
     keeps_floats = image.white == 1 and colors.dtype.kind == "f"
-    if is_plain and image.is_displayable and (*black, *white) == (0, image.white):
+    is_linear = all(curve == _LINEAR for curve in curves)
+    if is_plain and is_linear and image.is_displayable and (*black, *white) == (0, image.white):
         colors = colors.astype(np.float32).clip(0, 1) if keeps_floats else colors
         return colors if colors.shape[2] == 3 else colors.repeat(3, axis=2)
     image_rgb = np.empty((*image.shape, 3), np.float32 if keeps_floats else np.uint8)
     for top in range(0, len(colors), _N_ROWS):
         rows = slice(top, top + _N_ROWS)
         with np.errstate(over="ignore", invalid="ignore"):  # Pixels without data may hold anything.
-            levels = ((colors[rows] - black) / (white - black)).clip(0, 1)
+            values = colors[rows]
+            if not is_linear:
+                bands = np.dsplit(values.astype(np.float64), len(curves))
+                values = np.dstack([curve(band) for curve, band in zip(curves, bands, strict=True)])
+            levels = ((values - black) / (white - black)).clip(0, 1)
         if image.is_inverted:
             levels = 1 - levels
         if image.opacity is not None:
@@ -186,13 +221,18 @@ def _warn_if_blank(image: RawImage, contrast: Sequence[Contrast], value_range: V
         log_once(logger, "blank range", text, black, white, image.name, low, high)
 
 
-def _report_ranges(image: RawImage, contrast: Sequence[Contrast], ranges: Sequence[ValueRange]) -> None:
+def _report_ranges(
+    image: RawImage, contrast: Sequence[Contrast], ranges: Sequence[ValueRange], curves: Sequence[_Curve]
+) -> None:
     """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
-    if not (image.is_displayable and ranges[0] == (0, image.white)):
+    # The outputs show a displayable image as it is, so its range needs no explanation.
+    level = logging.DEBUG if image.is_displayable else logging.INFO
+    if compressed := [f"{each.low:g} to {each.high:g}" for each in curves if each != _LINEAR]:
+        text = "%s: the values outside %s are compressed; `value_range` sets a linear range"
+        log_once(logger, ("curve", level), text, image.name, ", ".join(compressed), level=level)
+    elif not (image.is_displayable and ranges[0] == (0, image.white)):
         described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
         text = "%s: black to white is %s; `value_range` sets another range"
-        # The outputs show a displayable image as it is, so its range needs no explanation.
-        level = logging.DEBUG if image.is_displayable else logging.INFO
         log_once(logger, ("range", level), text, image.name, described, level=level)
     for each, (black, white) in zip(contrast, ranges, strict=True):
         if each.margin > _MIN_MARGIN and 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black):

@@ -1,6 +1,7 @@
 """However the values of a scene are stored, it is segmented like its plain 8-bit image."""
 
 import logging
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -18,8 +19,9 @@ from lib.datasets.folder import FolderDataset
 from lib.evaluation.methods import NetworkMethod
 from lib.files.images import ImageReader, accept_image, read_image
 from lib.files.videos import open_video
-from lib.pipeline.preprocessing.contrast import VideoContrast
-from lib.pipeline.preprocessing.scaling import scale_image
+from lib.pipeline.preprocessing.contrast import VideoContrast, join_contrasts, measure_contrast
+from lib.pipeline.preprocessing.image import split_batch
+from lib.pipeline.preprocessing.scaling import scale_image, to_uint8
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 from lib.training.crops import ContourCrops, training_batches
@@ -366,18 +368,76 @@ def test_training_crops_are_stretched_like_their_whole_image():
     assert (first_crop(DARK) - first_crop(IMAGE)).abs().mean() < 0.05
 
 
-@pytest.mark.parametrize("is_blurred", [False, True])
-@pytest.mark.parametrize("radius", [4, 25])
-def test_a_speck_does_not_hide_dark_cells(radius, is_blurred):
-    rows, cols = np.indices((96, 128))
-    noise = np.random.default_rng(0).normal(300, 10, rows.shape)
-    clean, speck = noise + 200 * (np.hypot(rows - 55, cols - 70) < radius), np.zeros(rows.shape)
-    speck[8:14, 8:14] = 60_000
-    speck = gaussian_filter(speck, 1.0 * is_blurred)
-    scaled, expected = (scale_image(accept_image(np.uint16(each))) for each in (clean + speck, clean))
-    assert np.abs(scaled[24:].astype(int) - expected[24:]).max() <= 8
-    # Many bright spots are objects, such as nuclei.
-    nuclei = np.where((rows % 32 < 4) & (cols % 32 < 4), 4000, clean)
-    assert scale_image(accept_image(np.uint16(nuclei)))[55, 70].max() < 40
-    # Without the cells, the speck is the object, and keeps its range.
-    assert scale_image(accept_image(np.uint16(noise + speck)))[24:].max() < 10
+ROWS, COLS = np.indices((192, 192))
+CELLS = np.hypot(ROWS % 64 - 32, COLS % 64 - 32) < 14
+
+
+def draw_beads(n_beads, value, cells=CELLS, *, seed=0, sigma=0):
+    """Return faint cells in 16 bits, with bright beads between them."""
+    beads = (np.hypot(ROWS % 64 - 4, COLS % 24 - 12) < 3) & (n_beads > ROWS // 64 * 8 + COLS // 24)
+    image = np.random.default_rng(seed).normal(200, 10, cells.shape) + 200 * cells
+    return np.uint16(image + gaussian_filter(float(value) * beads, sigma))
+
+
+def contrast_of(scaled, cells=CELLS):
+    return np.median(scaled[cells]) - np.median(scaled[~cells])
+
+
+@pytest.mark.parametrize("sigma", [0, 1])
+@pytest.mark.parametrize(("n_beads", "value"), [(1, 60_000), (4, 4000), (4, 20_000), (12, 30_000)])
+def test_beads_do_not_hide_dark_cells(n_beads, value, sigma):
+    image = draw_beads(n_beads, value, sigma=sigma)
+    for stored in (image, np.float32(image / 65_535), 65_535 - image):
+        assert abs(contrast_of(to_uint8(scale(stored)))) > 100
+
+
+def test_a_speck_does_not_hide_a_single_small_cell():
+    cell = np.hypot(ROWS - 55, COLS - 70) < 5
+    assert contrast_of(scale(draw_beads(1, 60_000, cell)), cell) > 60
+
+
+def test_the_curve_keeps_the_order_of_bright_values_and_is_logged(caplog):
+    image = draw_beads(20, 30_000)
+    image[:64][image[:64] > 1000] = 5000
+    logged.clear()
+    with caplog.at_level(logging.INFO):
+        scaled = scale(image)[..., 0]
+    assert scaled[CELLS].max() + 20 < scaled[4, 12] < scaled[68, 12] - 10
+    assert "are compressed" in caplog.text
+    linear = image.clip(0, 30_000) / 30_000 * 255
+    np.testing.assert_allclose(scale(image, (0, 30_000))[..., 0], linear, atol=1)
+
+
+@pytest.mark.parametrize("shading", [0, 150])
+def test_spots_are_the_objects_of_an_image_without_other_edges(shading):
+    image = draw_beads(20, 30_000, np.zeros_like(CELLS), sigma=1) + np.uint16(shading * np.sin(COLS / 61))
+    assert np.corrcoef(scale(image)[..., 0].ravel(), image.ravel())[0, 1] > 0.999
+
+
+def test_beads_that_come_and_go_do_not_make_a_video_flicker():
+    video = VideoContrast()
+    frames = [draw_beads(n_beads, 30_000, seed=idx) for idx, n_beads in enumerate([3, 4, 3, 13, 0, 20, 1])]
+    contrasts = [contrast_of(scale_image(video.update(accept_image(frame)))) for frame in frames]
+    assert min(contrasts) > max(60, 0.95 * max(contrasts))
+
+
+def test_tiles_share_one_curve():
+    empty = np.zeros_like(CELLS)
+    tiles = [draw_beads(20, 30_000), draw_beads(0, 0), draw_beads(3, 30_000, empty), draw_beads(0, 0, empty)]
+    contrast = join_contrasts(measure_contrast(accept_image(tile)) for tile in tiles)
+    scaled = [scale_image(replace(accept_image(tile), contrast=contrast)) for tile in tiles]
+    assert contrast_of(scaled[0]) > 60
+    np.testing.assert_array_equal(scaled[0][CELLS], scaled[1][CELLS])
+
+
+@pytest.mark.parametrize("alpha", [1 - 1e-7, 1 + 1e-7, 0.996])
+def test_an_alpha_channel_is_opaque_up_to_rounding(alpha):
+    rgba = np.float32(np.dstack([IMAGE / 255, np.ones(IMAGE.shape[:2])]))
+    rgba[::3, ::5, 3] = alpha
+    tensor = torch.from_numpy(rgba).movedim(-1, 0)
+    for image in (rgba, tensor, np.uint8(np.rint(255 * rgba))):
+        assert accept_image(image).opacity is None
+    assert len(next(split_batch(tensor[None], 1))) == 1
+    tensor[3, 0, 0] = 0.9
+    with pytest.raises(InputError, match="pass depth or other channels as `extra`"):
+        accept_image(tensor)
