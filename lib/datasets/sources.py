@@ -9,7 +9,6 @@ import numpy as np
 from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
 from lib.files.values import read_bands
 from lib.pipeline.preprocessing.flow import FrameFlow
-from lib.pipeline.preprocessing.holes import reject_markers
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.points import check_points
 from lib.runtime.defaults import Region
@@ -71,12 +70,9 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
     if extra is not None and not isinstance(extra, np.ndarray):
         values = extra.read(image.shape) if window is None else extra.read_window(window)
         channels = {"flow" if isinstance(values, FrameFlow) else "extra": values}
-    inputs = Inputs(
+    return Inputs(
         image, mask, **channels, within=within, focus=focus, value_range=reader.value_range, bands=bands
     )
-    if hasattr(extra, "bands") and extra.missing is None:
-        reject_markers(inputs.blank(values), f"the {extra}")
-    return inputs
 
 
 def measure_channels(

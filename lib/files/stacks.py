@@ -38,9 +38,9 @@ class StackEntry:
     name: str | None = None  # of the array in the file
     position: tuple[int, int] = 0, 1  # the index of the frame, and the number of frames that are read
 
-    def read(self, *, finds_holes: bool = False) -> np.ndarray:
+    def read(self) -> np.ndarray:
         """Read the channels as `read_values` does."""
-        return to_measurements(self.load(), self.path, finds_holes=finds_holes)
+        return to_measurements(self.load(), self.path)
 
 
 def is_video(path: Path) -> bool:

@@ -11,7 +11,6 @@ import numpy as np
 
 from lib.files.images import DEFAULT_READER, ImageReader
 from lib.files.reading import named_errors
-from lib.pipeline.preprocessing.holes import mask_zeros
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, need
 
@@ -33,20 +32,18 @@ def split_array_name(source: str) -> tuple[str, str | None]:
     return (path, name) if name and is_path and not os.path.exists(source) else (source, None)
 
 
-def read_values(
-    path: Path, name: str | None = None, *, window: Region | None = None, finds_holes: bool = False
-) -> np.ndarray:
+def read_values(path: Path, name: str | None = None, *, window: Region | None = None) -> np.ndarray:
     """Read measurements of pixels, (H, W, C) float32, upright, and NaN where there is none.
 
     The file is an image, or holds an array (H, W) or (H, W, C), also with leading axes of length 1; see
     `read_array` for `name`. It marks pixels without a measurement by NaN, nodata, a mask or an alpha of 0.
     The alpha channel of a gray image is not returned. `window` is only for a TIFF file that `has_windows`.
-    See `to_measurements` for `finds_holes`. Raises `InputError` if the file cannot be read.
+    Raises `InputError` if the file cannot be read.
     """
     if path.suffix.lower() in ARRAY_SUFFIXES:
-        return to_measurements(read_array(path, name), path, finds_holes=finds_holes)
+        return to_measurements(read_array(path, name), path)
     stored = DEFAULT_READER.read_whole(path, window)
-    values = to_measurements(stored.pixels, path, finds_holes=finds_holes)
+    values = to_measurements(stored.pixels, path)
     if stored.alpha_band:
         is_data = np.arange(values.shape[2]) != stored.alpha_band - 1
         values[(values[..., ~is_data] == 0) & is_data] = np.nan
@@ -65,20 +62,14 @@ def read_bands(
     return reader.read_whole(path, window).split_bands()
 
 
-def to_measurements(array: np.ndarray, path: Path, *, finds_holes: bool = False) -> np.ndarray:
-    """Return a copy of an array from a file with three axes, as float32, and with NaN for missing values.
-
-    If it `finds_holes`, these include the zeros of `mask_zeros`.
-    """
+def to_measurements(array: np.ndarray, path: Path) -> np.ndarray:
+    """Return a copy of an array from a file with three axes, as float32, and with NaN for missing values."""
     if array.ndim not in (2, 3):
         advice = "for the frames of a video, give the video or its folder as the input"
         raise InputError(
             f"{path} holds an array of shape {array.shape}; expected (H, W) or (H, W, C); {advice}"
         )
     array = array.reshape(*array.shape[:2], -1)
-    if finds_holes:
-        is_channels_first = len(array) < min(array.shape[1:]) and array.shape[2] > _MAX_MATRIX_SIDE
-        array = mask_zeros(array.T).T if is_channels_first else mask_zeros(array)
     with np.errstate(over="ignore"):  # Values beyond float32 become infinite, and count as missing.
         values = np.asarray(np.ma.filled(array.astype(np.float32), np.nan))
     values[~np.isfinite(values)] = np.nan

@@ -1,6 +1,5 @@
 """Extra channels of images in files beside them: every format, and every way to name them."""
 
-import re
 import shlex
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from lib.datasets.channels import (
 )
 from lib.datasets.constraints import find_known_in_frames
 from lib.datasets.folder import FolderDataset
-from lib.datasets.sources import Sources, measure_channels, read_inputs
+from lib.datasets.sources import measure_channels
 from lib.files.images import read_mask
 from lib.files.pairing.candidates import leave_out_files
 from lib.runtime.errors import InputError
@@ -137,24 +136,21 @@ def test_channels_in_front_of_the_pixels(tmp_path):
     np.testing.assert_array_equal(extra.read(SHAPE), np.moveaxis(values, 0, 2))
 
 
-@pytest.mark.parametrize("far", [1e10, 65_504, -9999])
-def test_a_sky_without_depth_is_rejected(tmp_path, far):
-    values = np.where(np.arange(20)[:, None] < 5, far, VALUES / 1000)
-    extra = ChannelFiles(tmp_path / "a.jpg", [write(tmp_path / "a.npy", values)])
-    with pytest.raises(InputError, match="`extra_missing`") as error:
-        read_inputs(Sources(np.zeros(SHAPE, np.uint8), extra=extra))
-    assert (
-        float(re.search(r"a\.npy is (\S+), which is far from its other values", str(error.value))[1]) == far
-    )
-
-
+@pytest.mark.parametrize("marker", [0, 65_535])
 @pytest.mark.parametrize("name", ["a.png", "a.npy"])
-def test_the_zeros_of_a_depth_camera_are_holes_unless_another_marker_is_stated(tmp_path, name):
-    depth = np.uint16(np.where(np.arange(20)[:, None] < 5, 0, 800 + np.indices(SHAPE)[1]))
+def test_thin_areas_of_a_marker_are_holes_unless_another_marker_is_stated(tmp_path, name, marker):
+    rows, cols = np.indices((80, 120))
+    is_thin = (rows > 40) & (cols == 61)
+    depth = np.uint16(np.where((rows < 20) | is_thin, marker, 800 + cols))
     np.save(tmp_path / name, depth) if name.endswith("npy") else Image.fromarray(depth).save(tmp_path / name)
-    holes, zeros = (ChannelFiles(tmp_path / "a.jpg", [tmp_path / name], missing=each) for each in (None, -1))
-    np.testing.assert_array_equal(np.isnan(holes.read(SHAPE)[..., 0]), depth == 0)
-    np.testing.assert_array_equal(zeros.read(SHAPE)[..., 0], depth)
+    guessed, stated, absent = (
+        ChannelFiles(tmp_path / "a.jpg", [tmp_path / name], missing=each) for each in (None, marker, -1)
+    )
+    np.testing.assert_array_equal(np.isnan(guessed.read(depth.shape)[..., 0]), is_thin)
+    np.testing.assert_array_equal(np.isnan(stated.read(depth.shape)[..., 0]), depth == marker)
+    np.testing.assert_array_equal(absent.read(depth.shape)[..., 0], depth)
+    # Downsampling does not blend the holes with their surroundings.
+    np.testing.assert_allclose(guessed.read((40, 60))[30, 30], 860)
 
 
 def test_channels_lie_beside_their_photos(photos, tmp_path):

@@ -10,7 +10,6 @@ from torch import nn
 from lib.networks.inputs import InputScales, check_channel_count
 from lib.pipeline.preprocessing.false_color import collapse_gray, warn_if_color_mapped
 from lib.pipeline.preprocessing.flow import check_flow, check_flow_channels
-from lib.pipeline.preprocessing.holes import reject_markers
 from lib.pipeline.preprocessing.image import Picture, as_array
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.masks import fill_invalid
@@ -52,15 +51,13 @@ def add_channels(
         if takes_scalars:
             check_channel_count(model, 0)
         return picture
-    values = hide(fit_extra(extra, picture.shape, missing=scales.extra_missing))
+    values = hide(fit_extra(extra, picture.shape, missing=scales.extra_missing, valid=inputs.valid))
     n_channels = values.shape[2]
     if n_channels != model.inputs.n_channels or model.inputs.is_flow:
         values = collapse_gray(values)
     if takes_scalars:
         check_channel_count(model, values.shape[2])
     warn_if_color_mapped(values, "`extra`")
-    if scales.extra_missing is None:
-        reject_markers(values, "`extra`")
     sampled = values[::_SAMPLE_STEP, ::_SAMPLE_STEP]
     for idx, channel in enumerate(np.moveaxis(sampled, -1, 0)):
         measured = channel[np.isfinite(channel)].astype(np.float64)

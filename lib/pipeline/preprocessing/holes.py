@@ -1,141 +1,152 @@
-"""Recognize values that mark holes in a depth map or another extra channel."""
+"""Find the holes of a depth map or another extra channel.
+
+A marker is an extreme value that lies far from the values next to it, such as 0, -1 or 65535. It can stand
+for a failed measurement, but also for the sky or the ground, so the shape of each of its areas decides.
+"""
+
+import logging
+import math
 
 import numpy as np
-from scipy.ndimage import label
+from scipy import ndimage
 
-from lib.runtime.errors import InputError
+from lib.runtime.notices import log_once
 
-_SAMPLE_STEP = 4  # Every fourth row and column is examined.
-_MIN_AREA = 0.001  # fraction of the pixels that a marker must cover
+logger = logging.getLogger(__name__)
 
-# A depth camera measures nothing in its first decimeters, so a gap separates 0 from the measurements. It is
-# wider than a fraction of the large measurements. That limit is kept within a range of steps between the
-# smallest measurements, so that it depends neither on distant points nor on quantization.
-_MIN_GAP_FRACTION, _MIN_GAP_STEPS, _MAX_GAP_STEPS = 0.03, 2, 10
+_SAMPLE_STEP, _MEDIAN_STEP = 4, 7  # between the rows and columns that are searched, and within them
+_MIN_AREA = 1e-4  # fraction of the pixels that a marker must cover
+_MAX_RIM = 4  # pixels around a hole that resizing blends with the marker
+# Three quarters of the edge of a marker jump by this multiple of the noise, unless no other value lies within
+# this fraction of the jump. Clipped noise meets neither condition.
+_MIN_JUMP_RATIO, _WIDE_GAP = 8, 0.1
+# Unlike a clipped shadow, a marker is followed by a gap, which spans this fraction of the jump and this many
+# rounding steps. Few values lie in it, at most this fraction of the pixels along its edge.
+_MIN_GAP, _MIN_GAP_STEPS, _MAX_CLOSE = 0.02, 4, 0.1
+_FLAT_RATIO = 0.9  # A rim ends where the distance from the marker is this fraction of the next one.
+_MAX_CLASSES, _MIN_CLASS_GAP = 32, 1.5  # Among so few 8-bit values, a marker lies this many gaps apart.
 
-_MIN_GAP_GROWTH = 4  # The gap below a marker at the top is this many times the gap between the next values.
-_MIN_DISTANCE = 10  # of any other marker from the measurements, in multiples of their range
-_MIN_HOLES = 8  # A value in fewer separate areas may be a flat surface, unless it is a usual marker.
-_MASK_LEVELS = (*range(32), *range(224, 256))  # of a black and white mask in a lossy format
-_FORMAT_MAXIMA = tuple(2**n_bits - 1 for n_bits in range(8, 17))
-# Without a gap in the values, the pixels next to a hole still lie this fraction of the large measurements
-# away from its marker. Values that are only clipped, as in a saliency map, approach it smoothly.
-_MIN_JUMP = 0.4
+_MIN_RATIO = 10  # No object differs from its surroundings by this factor, so such a value is a marker.
+_FORMAT_MAXIMA = tuple(2**n_bits - 1 for n_bits in range(8, 17))  # These are usual markers too.
+_MIN_DOTS, _MAX_DOT_AREA = 8, 25  # Any other marker needs this many areas of at most this many pixels.
+
+# An area is wide if it contains a square with this fraction of the side of the image, or if it covers this
+# fraction of the image, as the ground between crowded objects does.
+_WIDE_SIDE, _WIDE_AREA = 0.1, 0.3
+_MIN_DENSE = 0.25  # Measurements are sparse if a smaller fraction of them has only measured neighbors.
 
 
-def mask_zeros(values: np.ndarray) -> np.ndarray:
-    """Mask the zeros that lie apart from the other values of 16-bit channels (H, W, C).
+def mask_holes(
+    values: np.ndarray, missing: float | None, name: str, valid: np.ndarray | None = None
+) -> np.ndarray:
+    """Return float32 channels (H, W, C) with NaN in their holes. The input is not modified.
 
-    Depth cameras store their holes so. Pillow and PyTorch widen 16 bits to int32, so the values decide for
-    that type. Other arrays are returned as they are.
+    If `missing` is given, exactly the pixels with that value are holes. Otherwise, the thin and scattered
+    areas of a marker are holes, and its wide areas are surfaces. Only the `valid` pixels (H, W) affect this
+    decision, which is logged once with the `name` of the channels.
     """
-    if values.dtype.kind not in "iu" or values.dtype.itemsize not in (2, 4) or values.all():
-        return values
+    if missing is not None:
+        return np.where(values == np.float32(missing), np.nan, values)
     is_hole = np.zeros(values.shape, bool)
     for idx, channel in enumerate(np.moveaxis(values, 2, 0)):
-        sampled = np.ma.compressed(channel[::_SAMPLE_STEP, ::_SAMPLE_STEP])
-        if (
-            (channel == 0).any()
-            and sampled.max(initial=0) <= _FORMAT_MAXIMA[-1]
-            and sampled.min(initial=0) == 0
-        ):
-            is_hole[..., idx] = (channel == 0) & _has_gap(sampled[sampled > 0], 0)
-    return np.ma.masked_where(is_hole, values) if is_hole.any() else values
+        channel = np.where(np.isfinite(channel) & (True if valid is None else valid), channel, np.nan)
+        extremes = float(np.fmin.reduce(channel, None)), float(np.fmax.reduce(channel, None))
+        for marker in dict.fromkeys([*extremes, 0.0]):  # Bicubic resizing overshoots a marker of 0.
+            if (holes := _find_holes(channel, marker, name)) is not None:
+                is_hole[..., idx] |= holes
+                channel[holes] = np.nan
+    return np.where(is_hole, np.nan, values) if is_hole.any() else values
 
 
-def reject_markers(values: np.ndarray, name: str) -> None:
-    """Raise an InputError if a value in channels (H, W, C) looks like a marker of missing measurements.
-
-    Such a value may also be real, as the ground is in a height map, so only the user can tell.
-    """
-    for channel in np.moveaxis(values, 2, 0):
-        if (marker := _find_marker(channel)) is None:
-            continue
-        others, sampled = (
-            each[np.isfinite(each) & (each != marker)]
-            for each in (channel, channel[::_SAMPLE_STEP, ::_SAMPLE_STEP])
-        )
-        # The sample may have missed the few values between, as in the ringing of a compressed mask.
-        if _MIN_DISTANCE * np.abs(others - marker).min() >= np.abs(sampled - marker).min():
-            fraction = 1 - others.size / np.isfinite(channel).sum()
-            exact = str(np.float32(marker)).removesuffix(".0")  # A rounded marker would match no pixel.
-            absent = -1 if marker > -1 and others.min() > -1 else int(min(marker, others.min())) - 1
-            raise InputError(
-                f"{100 * fraction:.1f} % of {name} is {exact}, which is far from its other values "
-                f"({others.min():g} to {others.max():g}); if these pixels are holes without a "
-                f"measurement, set `extra_missing` to {exact}; if they are measured, set it to an absent "
-                f"value such as {absent}"
-            )
+def is_sparse(is_measured: np.ndarray) -> bool:
+    """Return True if the measurements in a map (H, W) are points or thin lines, as those of LiDAR are."""
+    return bool(np.count_nonzero(_erode(is_measured, 3)) < _MIN_DENSE * np.count_nonzero(is_measured))
 
 
-def _find_marker(channel: np.ndarray) -> float | None:
-    """Return a frequent value of a channel (H, W) that is set apart, such as 0, -1 or 65535, or None."""
-    rows = np.where(np.isfinite(channel[::_SAMPLE_STEP]), channel[::_SAMPLE_STEP], np.nan).astype(np.float64)
-    sampled = rows[:, ::_SAMPLE_STEP]
-    levels, counts = np.unique(sampled[~np.isnan(sampled)], return_counts=True)
-    if len(levels) < 3:  # a constant or a binary mask
+def _find_holes(channel: np.ndarray, marker: float, name: str) -> np.ndarray | None:
+    """Return the holes that a value marks in a channel (H, W), or None if it is an ordinary value."""
+    is_marker = channel == marker
+    if np.count_nonzero(is_marker) <= max(1, _MIN_AREA * channel.size):
         return None
-    if levels[-1] > _MASK_LEVELS[-1] / 2 and np.isin(levels, _MASK_LEVELS).all():
+    if (edge := _measure_edge(channel, marker)) is None:
         return None
-    areas = counts / counts.sum()
-    if (marker := _find_zero_marker(rows, levels, areas)) is not None:
-        return marker
-    # Sensors also write the largest value of their format, which can be any number after a change of unit.
-    # But a single pixel is just the farthest point, and the gaps between distant surfaces grow gradually.
-    top, (previous_gap, gap) = float(levels[-1]), np.diff(levels[-3:])
-    is_sparse = areas[-1] > 0.5 and len(levels) > _MAX_GAP_STEPS
-    stands_out = is_sparse or (counts[-1] > 1 and gap > _MIN_GAP_GROWTH * previous_gap)
-    candidates = []
-    if stands_out and _find_zero_marker(top - rows, top - levels[::-1], areas[::-1]) == 0:
-        candidates.append(top)
-    for idx, others in ((0, levels[1:]), (-1, levels[:-1])):
-        distance = np.abs(others[[0, -1]] - levels[idx]).min()
-        if areas[idx] >= _MIN_AREA and distance > _MIN_DISTANCE * np.ptp(others):
-            candidates.append(float(levels[idx]))
-    for marker in candidates:
-        is_huge = abs(marker) > _MIN_DISTANCE * np.abs(levels[levels != marker]).max()
-        if is_huge or marker in _FORMAT_MAXIMA or label(sampled == marker)[1] >= _MIN_HOLES:
-            return marker
-        if label(sampled != marker)[1] >= _MIN_HOLES and is_sparse:  # scattered measurements, as of LiDAR
-            return marker
-    return None
-
-
-def _find_zero_marker(rows: np.ndarray, levels: np.ndarray, areas: np.ndarray) -> float | None:
-    """Return a marker of 0 or less in some rows, or None. `levels` are the distinct values, with `areas`."""
-    n_markers = int(np.searchsorted(levels, 0, side="right"))  # Some sensors write both -1 and 0.
-    if not 1 <= n_markers <= 2 or len(levels) <= n_markers + 1:
+    (outside, rim), is_known = edge, ~np.isnan(channel)
+    areas, n_known = ndimage.label(is_marker)[0], np.count_nonzero(is_known)
+    sizes = np.bincount(areas[is_marker])
+    # An object of constant value may be extreme too. A saturated one has a rim, so a rim needs more evidence.
+    is_huge = abs(marker) > _MIN_RATIO * abs(outside)
+    has_dots = np.count_nonzero(sizes[1:] <= _MAX_DOT_AREA) >= _MIN_DOTS
+    is_evident = (is_huge and has_dots) if rim else (is_huge or has_dots or marker in _FORMAT_MAXIMA)
+    if not (is_evident or outside > max(_MIN_RATIO * marker, 0)):
         return None
-    idx, sampled = int(areas[:n_markers].argmax()), rows[:, ::_SAMPLE_STEP]
-    is_only_negative = levels[idx] < 0 and areas[idx] > 2 * areas[idx + 1]
-    is_frequent = (is_only_negative or areas[idx] > 0.5) and len(levels) > _MAX_GAP_STEPS
-    is_apart = _has_gap(sampled[sampled > 0], levels[n_markers - 1])
-    if areas[idx] >= _MIN_AREA and (is_apart or (is_frequent and _has_jumps(rows - levels[idx]))):
-        return float(levels[idx])
-    return None
 
+    is_wide = np.zeros(len(sizes), bool)
+    if not is_sparse(is_known & ~is_marker):
+        centers = _erode(is_marker, max(3, round(_WIDE_SIDE * math.sqrt(n_known))))
+        is_wide = sizes >= _WIDE_AREA * n_known
+        is_wide[areas[: len(centers), : centers.shape[1]][centers]] = True
+    holes = is_marker & ~is_wide.take(areas)
 
-def _has_gap(measured: np.ndarray, marker: float) -> bool:
-    """Return True if positive measurements start far above a marker. Classes 1, 2, 3 do not, for 0."""
-    levels = np.unique(measured).astype(np.float64)
-    if len(levels) < 2:
-        return False
-    min_gap = _MIN_GAP_FRACTION * np.percentile(measured, 90)
-    if len(levels) > _MAX_GAP_STEPS:
-        step = (levels[_MAX_GAP_STEPS] - levels[0]) / _MAX_GAP_STEPS
-        min_gap = np.clip(min_gap, _MIN_GAP_STEPS * step, _MAX_GAP_STEPS * step)
-    elif levels[-1] <= _FORMAT_MAXIMA[0]:
-        min_gap = max(min_gap, 1.5 * np.diff(levels).min())
-    return bool(levels[0] - marker > min_gap)
-
-
-def _has_jumps(distances: np.ndarray) -> bool:
-    """Return True if the pixels next to a marker are far from it, given all `distances` (H, W) from it."""
-    left, right = distances[:, :-1], distances[:, 1:]
-    jumps = (left + right)[((left == 0) & (right > 0)) | ((left > 0) & (right == 0))]
-    if not jumps.size:
-        return False
-    measured = distances[distances > 0]
-    return bool(
-        np.median(jumps) > max(_MIN_JUMP * np.percentile(measured, 90), _MAX_GAP_STEPS * measured.min())
+    text = (
+        "%s has the value %s, which is far from the others. Its wide areas (%.1f %% of the pixels) count as "
+        "a surface, such as the sky, and its thin areas (%.1f %%) as holes. To fill all of them, set "
+        "`extra_missing` to this value; to fill none, set it to a value that does not occur"
     )
+    exact = str(np.float32(marker)).removesuffix(".0")  # A rounded marker would match no pixel.
+    percentages = (100 * sizes[each].sum() / n_known for each in (is_wide, ~is_wide))
+    log_once(logger, "marker", text, name, exact, *percentages, level=logging.INFO)
+    return ~_erode(np.pad(~holes, rim, "edge"), 2 * rim + 1)
+
+
+def _measure_edge(channel: np.ndarray, marker: float) -> tuple[float, int] | None:
+    """Return the usual value around a marker and the width of its rim; None if the values do not jump."""
+    n_following = _MAX_RIM + 3  # A margin of this width separates the rows and columns, which are joined.
+    parts = (each[::_SAMPLE_STEP] for each in (channel, channel.T))
+    padded = (np.pad(each, ((0, 0), (0, n_following)), constant_values=np.nan) for each in parts)
+    line = np.concatenate([each.ravel() for each in padded])
+    distances = np.abs(line.astype(np.float64) - marker)
+    exits = np.flatnonzero((distances[:-1] == 0) & (distances[1:] > 0))
+    if not exits.size:
+        return None
+    following = np.nan_to_num(distances[exits[:, None] + np.arange(1, n_following + 1)])
+    has_ended = (following[:, :-1] >= _FLAT_RATIO * following[:, 1:]).mean(axis=0) > 0.5
+    rim = int(has_ended.argmax())
+    # After a wide rim, the values must stay far. Otherwise, they are blurred lines, as in a map of edges.
+    stays_far = rim <= _MAX_RIM // 2 or np.mean(following[:, -1] >= _FLAT_RATIO * following[:, rim]) > 0.5
+    if not (has_ended[: _MAX_RIM + 1].any() and stays_far):
+        return None
+    if not _is_apart(line, distances, following[:, rim], rim):
+        return None
+    return float(np.median(line[exits + 1 + rim][following[:, rim] > 0])), rim
+
+
+def _is_apart(line: np.ndarray, distances: np.ndarray, jumps: np.ndarray, rim: int) -> bool:
+    """Return True if a marker is far from a line of values, given their distances from it and its jumps."""
+    is_other, jump = distances > 0, np.percentile(jumps, 25)
+    levels, counts = np.unique(line[is_other], return_counts=True)
+    if len(levels) < 2 or (rim > 0 and counts[[0, -1]].max() > counts.sum() / 2):  # a mask
+        return False
+    quantum, gap = np.diff(levels.astype(np.float64)).min(), distances[is_other].min()
+    differences = np.abs(np.diff(distances))[is_other[:-1] & is_other[1:]]
+    noise = np.median(differences[::_MEDIAN_STEP]) if differences.size else 0
+    if len(levels) > _MAX_CLASSES:
+        noise = max(noise, quantum)
+        is_close = is_other & (distances < max(_MIN_GAP_STEPS * quantum, _MIN_GAP * jump))
+        n_close = np.count_nonzero(~np.isin(line[is_close], (-1, 0)))  # Some sensors write both of these.
+        if n_close > len(jumps) * (_MAX_CLOSE + 2 * rim):  # A rim passes through the gap.
+            return False
+    elif levels[-1] <= _FORMAT_MAXIMA[0] and gap <= _MIN_CLASS_GAP * quantum:
+        return False
+    has_wide_gap = gap > max(_MIN_GAP_STEPS * quantum, _WIDE_GAP * jump)
+    return bool(jump > _MIN_JUMP_RATIO * noise or has_wide_gap)
+
+
+def _erode(mask: np.ndarray, side: int) -> np.ndarray:
+    """Return which squares lie inside a mask (H, W), by their top left corners. SciPy is slower."""
+    covered = 1
+    while covered < side:
+        step = min(covered, side - covered)
+        mask = mask[step:] & mask[:-step]
+        mask = mask[:, step:] & mask[:, :-step]
+        covered += step
+    return mask

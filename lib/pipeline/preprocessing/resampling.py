@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from lib.pipeline.preprocessing.holes import mask_zeros
+from lib.pipeline.preprocessing.holes import mask_holes
 from lib.runtime.errors import InputError, size_text
 
 # Networks round the sides of their input to a multiple of 8 to 32, which changes its aspect ratio a little.
@@ -86,9 +86,14 @@ def middle_of_blocks(labels: np.ndarray, factor: int) -> np.ndarray:
 
 
 def fit_extra(
-    values: np.ndarray, shape: tuple[int, int], *, missing: float | None = None, name: str = "`extra`"
+    values: np.ndarray,
+    shape: tuple[int, int],
+    *,
+    missing: float | None = np.nan,
+    valid: np.ndarray | None = None,
+    name: str = "`extra`",
 ) -> np.ndarray:
-    """Bring extra channels to the size of their image.
+    """Mask the holes of extra channels, and bring the channels to the size of their image.
 
     Upsampling repeats pixels, so that it invents no values between a near and a far object. Downsampling
     averages them.
@@ -97,13 +102,16 @@ def fit_extra(
     ----------
     values : ndarray, shape (h, w) or (h, w, C)
         Channels that show the same view as the image. Leading axes of length 1 and the order (C, h, w) are
-        accepted too. Channels of another aspect ratio are stretched, with a warning.
+        accepted too.
     shape : pair of int
         Height and width of the image.
-    missing : float, optional
-        Value that stands for a missing measurement, in addition to NaN and masked values.
+    missing : float or None, optional
+        Value that stands for a missing measurement, in addition to NaN and masked values. With None,
+        `mask_holes` decides.
+    valid : ndarray, shape (H, W), bool, optional
+        Pixels of the image that affect this decision.
     name : str
-        What an error message calls the channels, such as the name of their file.
+        What a message calls the channels, such as the name of their file.
 
     Returns
     -------
@@ -122,9 +130,9 @@ def fit_extra(
         raise InputError(f"{name} must be numbers of shape (H, W), (H, W, C) or (C, H, W), got {found}")
     values = channels_last(values[..., None] if values.ndim == 2 else values, shape)
     _check_alignment(values, shape, name)
-    values = _to_float32(mask_zeros(values) if missing is None else values)
-    if missing is not None:
-        values = np.where(values == np.float32(missing), np.nan, values)
+    if valid is not None:
+        valid = np.asarray(Image.fromarray(valid).resize(values.shape[1::-1], Image.Resampling.NEAREST))
+    values = mask_holes(_to_float32(values), missing, name, valid)
     is_smaller = values.shape[0] < shape[0] or values.shape[1] < shape[1]
     return _resize(values, shape, Image.Resampling.NEAREST if is_smaller else Image.Resampling.BOX)
 

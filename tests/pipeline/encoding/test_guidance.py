@@ -102,8 +102,7 @@ def test_holes_are_not_boundaries(segmenter, warnings):
         segmenter(IMAGE, 12, extra=np.ma.masked_equal(with_zeros, 0)).labels, expected
     )
     assert "extra_missing" not in warnings.text
-    with pytest.raises(InputError, match="set `extra_missing` to 0"):
-        segmenter(IMAGE, 12, extra=with_zeros)
+    assert disc_iou(segmenter(IMAGE, 12, extra=with_zeros).labels) > 0.95  # By default, it is a surface.
 
 
 @pytest.mark.parametrize(("factor", "warns"), [(1, False), (1000, True), (0.001, True)])
