@@ -113,7 +113,13 @@ def describe_channels(
     if weight > 0 and picture.extra is not None and skipped != "extra":
         cell_size = choose_cell_size(small.shape, is_halved=min(factor, settings.downsampling) > 1)
         steps = describe_steps(
-            picture.extra, factor * cell_size, cell_size, settings, picture.repetition, picture.mask
+            picture.extra,
+            factor * cell_size,
+            cell_size,
+            settings,
+            picture.repetition,
+            picture.mask,
+            small.rgb,
         )
         if steps is not None:
             cues.append(steps)

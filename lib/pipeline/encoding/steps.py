@@ -13,7 +13,10 @@ import scipy  # Its submodules are loaded when they are first used.
 from scipy.ndimage import gaussian_filter, maximum_filter, uniform_filter
 
 from lib.networks.fusion import N_CHANNEL_DESCRIPTORS
+from lib.pipeline.encoding.compression import compress_channel
 from lib.pipeline.encoding.descriptors import Cues, find_repetition, find_slopes
+from lib.pipeline.encoding.sparse import interpolate_sparse
+from lib.pipeline.preprocessing.holes import is_sparse
 from lib.pipeline.preprocessing.resampling import average_blocks, downsample_mask, fill_holes
 from lib.runtime.notices import MISSING_CHANNEL, log_once
 from lib.runtime.pipeline_settings import PipelineSettings
@@ -27,6 +30,7 @@ _FLOOR = 0.1  # of the median slope; keeps the ratio small where the surrounding
 _FLANK = 0.025  # The surroundings count as at least this fraction of the steepest slope within two cells.
 _MIN_RATIO, _HALF_RATIO = 1.5, 8.0  # A step starts at the first ratio, and has strength 0.5 at their sum.
 _REACH = 30.0  # A step fades from the feature within about this distance.
+_UNKNOWN_STRENGTH = 0.1  # where sparse measurements leave an area empty
 _NORMAL_GATE = 6.0  # Normals count fully once 0.5 % of the cells have the inverse of this as their strength.
 
 # A channel has steps if more than 8 cells have a strength above 0.35, and a slope that is 1.5 times the mean
@@ -49,6 +53,7 @@ def describe_steps(
     settings: PipelineSettings,
     repetition: float | None = None,
     mask: np.ndarray | None = None,
+    image: np.ndarray | None = None,
 ) -> Cues | None:
     """Describe the steps of scalar channels. All channels together weigh as much as a single one.
 
@@ -64,6 +69,8 @@ def describe_steps(
         Factor by which the channels are known to have been upsampled; see also `find_repetition`.
     mask : ndarray, shape (H, W), bool, optional
         Pixels to segment. The others count neither as holes nor as flat surroundings.
+    image : ndarray, shape (H', W', 3), uint8, optional
+        The downsampled image, whose edges place the steps of sparse channels.
 
     Returns
     -------
@@ -75,10 +82,11 @@ def describe_steps(
     steps = np.zeros((n_rows, n_cols, extra.shape[2]), np.float32)
     descriptors = np.zeros((n_rows, n_cols, extra.shape[2], N_CHANNEL_DESCRIPTORS), np.float32)
     inside = np.ones((n_rows, n_cols), bool) if mask is None else downsample_mask(mask, block_size)
+    colors = np.zeros((n_rows, n_cols, 3), np.uint8) if image is None else average_blocks(image, factor)
     for idx, values in enumerate(np.moveaxis(extra, 2, 0)):
         # The given channels may themselves have been upsampled, which only the estimate reveals.
         n_repeats = max(repetition if repetition and repetition >= 2 else 1, find_repetition(values))
-        description = _describe_channel(values, inside, block_size, n_repeats)
+        description = _describe_channel(compress_channel(values), colors, inside, block_size, n_repeats)
         if description is not None:
             described.append(description)
             feature, normal, strength = description
@@ -103,20 +111,26 @@ def describe_steps(
 
 
 def _describe_channel(
-    values: np.ndarray, inside: np.ndarray, block_size: int, repetition: float
+    values: np.ndarray, colors: np.ndarray, inside: np.ndarray, block_size: int, repetition: float
 ) -> tuple[np.ndarray, ...] | None:
     """Return a feature (h, w), normals (h, w, 3) and the strength of the steps (h, w), from 0 to 1."""
-    sample = values[::2, ::2]
+    # Scan lines may lie between the sampled rows.
+    sample = values[::2, ::2] if np.isfinite(values[::2, ::2]).any() else values
     levels = np.unique(sample[np.isfinite(sample)])
     if len(levels) < 2 or not inside[::2, ::2].any():
         return None
     # The unit is a range that ignores a few extreme values, such as the marker of a saturated sensor.
     low, middle, high = levels[[len(levels) // 20, len(levels) // 2, -1 - len(levels) // 20]].tolist()
     unit = high / 2 - low / 2
-    cells = average_blocks(values[..., None], block_size)
-    dy, dx = find_slopes(
-        _smooth_cells((cells.astype(np.float64) - middle) / unit, inside, round(repetition / block_size))
-    )
+    cells = (average_blocks(values[..., None], block_size)[..., 0].astype(np.float64) - middle) / unit
+    cells = np.where(np.isfinite(cells), cells.clip(-_MAX_VALUE, _MAX_VALUE), np.nan).astype(np.float32)
+    coverage = 1.0
+    if is_sparse(np.isfinite(cells)):
+        cells, is_covered = interpolate_sparse(cells, colors)
+        coverage, inside = float(is_covered[inside].mean()), inside & is_covered
+        if not inside[::2, ::2].any():
+            return None
+    dy, dx = find_slopes(_smooth_cells(cells, inside, round(repetition / block_size)))
     slope = np.sqrt(dy * dy + dx * dx)
 
     # Rounding turns a gentle slope into terraces, whose edges are not steps.
@@ -139,7 +153,14 @@ def _describe_channel(
     gate = min(1.0, _NORMAL_GATE * float(np.percentile(strength[inside], 99.5)))
     length = gate / np.sqrt(slope * slope + usual * usual)
     normals = np.stack([length * dy, length * dx, length * usual], axis=2)
-    return _integrate(gain * dy, gain * dx), normals, strength
+    feature = _integrate(gain * dy, gain * dx)
+    if coverage == 1:
+        return feature, normals, strength
+    # The steps would draw superpixels away from the areas that sparse measurements leave empty. So they count
+    # less, and these areas get a uniform strength. Their normals are extrapolated, so that they have no edge.
+    weight = coverage**2
+    normals = fill_holes(np.where(inside[..., None], normals, np.nan))
+    return weight * feature, weight * normals, np.where(inside, weight * strength, _UNKNOWN_STRENGTH)
 
 
 def _find_quantum(values: np.ndarray, levels: np.ndarray) -> float:
@@ -154,10 +175,9 @@ def _find_quantum(values: np.ndarray, levels: np.ndarray) -> float:
 
 
 def _smooth_cells(cells: np.ndarray, inside: np.ndarray, repetition: int) -> np.ndarray:
-    """Fill the holes of normalized cells (h, w, 1), and remove what would look like a step but is not."""
-    cells = np.where(np.isfinite(cells), cells.clip(-_MAX_VALUE, _MAX_VALUE), np.nan).astype(np.float32)
-    density = max(float(np.isfinite(cells[..., 0][inside]).mean()), 1e-4)
-    cells = fill_holes(cells)[..., 0]
+    """Fill the holes of normalized cells (h, w), and remove what would look like a step but is not."""
+    density = max(float(np.isfinite(cells[inside]).mean()), 1e-4)
+    cells = fill_holes(cells[..., None])[..., 0]
     if repetition > 1:  # This turns the blocks of a channel with a lower resolution into linear ramps.
         cells = uniform_filter(cells, repetition)
     # An isolated outlier, such as a hot pixel, is limited to the range of its four neighbors.

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from scipy.ndimage import gaussian_filter, zoom
 
+from lib.pipeline.encoding.compression import compress_channel
 from lib.pipeline.encoding.descriptors import find_repetition
 from lib.pipeline.encoding.steps import describe_steps
 from lib.runtime import notices
@@ -20,6 +21,7 @@ DISK = np.hypot(ROWS - 110, COLS - 170) < 45  # invisible in the image
 DEPTH = np.where(DISK, 1.5, 4 - ROWS / 240)
 TERRAIN = gaussian_filter(RNG.normal(size=SHAPE), 25)
 TERRAIN = 300 + 6 * TERRAIN / TERRAIN.std()
+OUTDOORS = np.where(ROWS < 60, 1000 / np.hypot(1, (COLS - 160) / 160), np.where(DISK, 2.5, 4 - ROWS / 240))
 
 
 def repeat(values, factor):
@@ -52,6 +54,8 @@ WITH_STEPS = {
     "low resolution": repeat(DEPTH, 4),
     "sparse": sample(DEPTH, 0.1),
     "saturated sky": np.where(ROWS < 30, 65535, DEPTH),
+    "distant sky": OUTDOORS,
+    "scan lines in the lower part": np.where((ROWS % 6 == 1) & (ROWS > 50), DEPTH, 0),
     "warm object on the warmest wall": np.where(DISK, 36, 21 - np.hypot(ROWS - 110, COLS - 170) / 400),
     "with a useless channel": np.dstack([TERRAIN, DEPTH]),
 }
@@ -74,8 +78,6 @@ def test_smooth_and_noisy_channels_have_no_steps(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_STEPS)
 def test_steps_reveal_an_object(segmenter, name):
-    if name == "saturated sky":  # An absent marker states that the sky is measured.
-        segmenter = Segmenter.from_checkpoint(extra_missing=-1)
     regions = segmenter(IMAGE, 20, extra=WITH_STEPS[name])
     found = (regions.mean_of(DISK) > 0.5)[regions.labels]
     assert (found & DISK).sum() / (found | DISK).sum() > 0.9
@@ -88,6 +90,35 @@ def test_a_channel_without_steps_gives_the_rgb_result_and_a_warning(segmenter, c
         labels = segmenter(IMAGE, 20, extra=values).labels
     np.testing.assert_array_equal(labels, segmenter(IMAGE, 20).labels)
     assert "no steps" in caplog.text
+
+
+@pytest.mark.parametrize("same", [1 / OUTDOORS, 1000 * OUTDOORS, -OUTDOORS], ids=["inverse", "mm", "negated"])
+def test_a_distant_background_does_not_hide_the_near_steps(same):
+    direct, other = (describe(each).edges[35:] for each in (OUTDOORS, same))
+    assert min(direct.max(), other.max()) > 0.4
+    assert np.corrcoef(direct.ravel(), other.ravel())[0, 1] > 0.95
+
+
+@pytest.mark.parametrize(
+    "values",
+    [DEPTH, TERRAIN + 20 * DISK, TERRAIN - 300 + 500 * DISK, np.abs(RNG.normal(0, 0.05, SHAPE)) + 9 * DISK],
+    ids=["indoors", "offset", "signed", "noisy ground"],
+)
+def test_other_channels_are_not_compressed(values):
+    assert compress_channel(values) is values
+
+
+def test_the_steps_of_sparse_depth_follow_the_image():
+    depth = np.float32(np.where(ROWS % 24 == 1, np.where(ROWS < 100, 2, 4) + COLS / 999, np.nan))[..., None]
+    image = np.uint8(np.dstack([50 + 150 * (ROWS >= 100)] * 3))[::2, ::2]
+    cues = describe_steps(depth, 2, 1, HALF_RESOLUTION, image=image)
+    assert cues.edges.mean(axis=1).argmax() in (49, 50)  # The middle between the lines is at 54.
+
+
+def test_an_area_without_scan_lines_has_no_edge():
+    cues = describe(np.where((ROWS % 6 == 0) & (ROWS > 100), DEPTH, np.nan))
+    assert np.ptp(cues.edges[:45]) == 0
+    assert cues.edges[55:].max() > 2 * cues.edges[0, 0] > 0
 
 
 def test_all_channels_together_weigh_as_much_as_one():
