@@ -33,6 +33,7 @@ _MIN_DOTS, _MAX_DOT_AREA = 8, 25  # Any other marker needs this many areas of at
 # An area is wide if it contains a square with this fraction of the side of the image, or if it covers this
 # fraction of the image, as the ground between crowded objects does.
 _WIDE_SIDE, _WIDE_AREA = 0.1, 0.3
+_MIN_WIDE_SIDE = 12  # pixels; a failed measurement is no smaller in a sensor of low resolution
 _MIN_DENSE = 0.25  # Measurements are sparse if a smaller fraction of them has only measured neighbors.
 
 
@@ -82,7 +83,7 @@ def _find_holes(channel: np.ndarray, marker: float, name: str) -> np.ndarray | N
 
     is_wide = np.zeros(len(sizes), bool)
     if not is_sparse(is_known & ~is_marker):
-        centers = _erode(is_marker, max(3, round(_WIDE_SIDE * math.sqrt(n_known))))
+        centers = _erode(is_marker, max(_MIN_WIDE_SIDE, round(_WIDE_SIDE * math.sqrt(n_known))))
         is_wide = sizes >= _WIDE_AREA * n_known
         is_wide[areas[: len(centers), : centers.shape[1]][centers]] = True
     holes = is_marker & ~is_wide.take(areas)

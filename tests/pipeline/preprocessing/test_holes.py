@@ -63,6 +63,12 @@ def test_everything_between_sparse_measurements_is_a_hole(is_measured):
     np.testing.assert_array_equal(find_holes(np.where(is_measured, DEPTH, 0)), ~is_measured)
 
 
+def test_a_small_blob_is_a_hole_at_a_low_resolution():
+    depth = DEPTH[::2, ::2].copy()
+    depth[5:13, 5:15] = 0
+    assert find_holes(depth)[10:26, 10:30].all()
+
+
 def test_the_ground_between_crowded_objects_is_a_surface():
     is_object = (ROWS % 12 < 8) & (COLS % 12 < 8)
     assert not find_holes(np.where(is_object, DEPTH, 0)).any()
