@@ -9,33 +9,22 @@ from pathlib import Path
 from typing import Any
 
 from lib.evaluation.methods import N_TRIES, Run, run_key
-from lib.evaluation.record import PICTURES, PROJECT, RECORD, read_record
+from lib.evaluation.record import CONTENTS, PICTURES, PROJECT, RECORD, read_record
+from lib.evaluation.results_folder import JOURNAL, has_results, remove_if_empty, remove_results
 from lib.evaluation.scoring import Entry
 from lib.evaluation.tables import to_json, write_text
 from lib.files.atomic import name_failed_write, prepare_out_dir
-from lib.outputs.pair_table import PAIR_TABLE
 from lib.runtime.errors import InputError
 from lib.runtime.ranks import is_first_rank
 
 logger = logging.getLogger(__name__)
-
-JOURNAL = "scores.jsonl"
-_TABLES = (
-    "scores.csv",
-    "seconds.csv",
-    "results.json",
-    "summary.md",
-    "summary.csv",
-    "curve_means.csv",
-    "comparisons.csv",
-)
 
 # These options change the scores, but appear nowhere else in the record.
 _SCORED_OPTIONS = (
     *("ignore_label", "background", "value_range", "bands"),
     *("extra_bands", "extra_missing", "frame_gap", "no_boundary_map"),
 )
-_ABSENT_OPTIONS = {"options.frame_gap": "1", "options.no_boundary_map": "False"}  # Not every record has them.
+_ABSENT_OPTIONS = {"options.frame_gap": "1"}  # Not every script has this option.
 
 
 class Journal:
@@ -89,27 +78,27 @@ class Journal:
 def open_journal(out_dir: Path, record: Mapping[str, Any], *, resume: bool, overwrite: bool) -> Journal:
     """Prepare a results folder for the evaluation that a record describes, and return its journal.
 
-    With `resume`, the journal has the earlier scores, unless another version of this project computed them.
+    With `resume`, the journal has the earlier scores. If another version of this project computed them, they
+    stay untouched, and the journal belongs to a subfolder. `replace_results` moves its files up at the end.
+
     Raises `InputError` if the folder holds results, but neither `resume` nor `overwrite` is set. It is also
     raised if the results to resume are damaged, or are not a part of this evaluation.
     """
     prepare_out_dir(out_dir / PICTURES)
-    present = [out_dir / name for name in (RECORD, JOURNAL, *_TABLES) if (out_dir / name).exists()]
-    if present and not (resume or overwrite):
-        message = f"{out_dir} already contains results: `resume` continues them, `overwrite` replaces them"
-        raise InputError(message, parameter="out_dir")
-    earlier = read_record(out_dir)
-    if present and resume:
-        _check_extension(record, earlier, out_dir)
-        if _has_same_version(record["versions"], earlier.get("versions", {}), out_dir):
-            return Journal(out_dir, record, _read_entries(out_dir / JOURNAL))
-    starts = tuple(f"{data.get('pictures')}_" for data in earlier.get("data", {}).values())
-    for path in (*present, *(out_dir / PICTURES).iterdir()):
-        if path in present or path.name.startswith(starts):
-            path.unlink()
-    # Otherwise, the table will be replaced, is the dataset itself, or belongs to a training run.
-    if "data_root" in earlier.get("options", {}) and "data_root" not in record["options"]:
-        (out_dir / PAIR_TABLE).unlink(missing_ok=True)
+    unfinished = out_dir / f"unfinished_{record['versions'][PROJECT]}"
+    if has_results(out_dir, record):
+        if resume:
+            earlier = read_record(out_dir)
+            _check_extension(record, earlier, out_dir)
+            if _has_same_version(record["versions"], earlier.get("versions", {}), out_dir):
+                return Journal(out_dir, record, _read_entries(out_dir / JOURNAL))
+            return open_journal(unfinished, record, resume=True, overwrite=False)
+        if not overwrite:
+            text = f"{out_dir} already contains results: `resume` continues them, `overwrite` replaces them"
+            raise InputError(text, parameter="out_dir")
+        remove_results(out_dir)
+        remove_results(unfinished)
+        remove_if_empty(unfinished)
     _write_record(out_dir, record)
     return Journal(out_dir, record)
 
@@ -184,11 +173,22 @@ def _check_extension(record: Mapping[str, Any], earlier: Mapping[str, Any], out_
             key: each for key, each in data.get("label_folders", {}).items() if key in known
         }
     settings, earlier_settings = (_ABSENT_OPTIONS | _list_settings(each) for each in (ours, earlier))
-    for name in settings | earlier_settings:
+    # Another version may record fewer settings, and none of its scores is kept.
+    is_kept = earlier.get("versions", {}).get(PROJECT) == ours["versions"][PROJECT]
+    for name in settings | earlier_settings if is_kept else earlier_settings:
         if settings.get(name) != earlier_settings.get(name):
-            values = f"is {earlier_settings.get(name, 'unset')}, not {settings.get(name, 'unset')}"
-            message = f"{out_dir} contains another run: {name} {values if len(values) < 200 else 'differs'}"
-            raise InputError(f"{message}; choose another folder, or set `overwrite`", parameter="out_dir")
+            change = _describe_change(name, earlier_settings.get(name, "unset"), settings.get(name, "unset"))
+            message = f"{out_dir} contains another run: {change}; choose another folder, or set `overwrite`"
+            raise InputError(message, parameter="out_dir")
+
+
+def _describe_change(name: str, earlier: Any, value: Any) -> str:
+    """Say how a setting of `_list_settings` has changed."""
+    dataset, _, kind = name.removeprefix("data.").partition(f".{CONTENTS}.")
+    if kind:
+        return f"the files with the {kind} of {dataset} have changed"
+    values = f"is {earlier}, not {value}"
+    return f"{name} {values if len(values) < 200 else 'differs'}"
 
 
 def _list_runs(record: Mapping[str, Any]) -> list[str]:

@@ -64,6 +64,7 @@ class LabelFolder:
         self._files = {printable_name(dataset.name_of(image)): (image, file) for image, file in found.items()}
         checksum = hashlib.sha256("".join(map(file_sha256, found.values())).encode()).hexdigest()
         self.description = {"labels": folder.resolve().name, "images": len(found), "sha256": checksum}
+        self.description["names_sha256"] = hashlib.sha256("\n".join(self._files).encode()).hexdigest()
         self.counts: dict[str, int] = {}  # the number of superpixels, by the name of the image
         for files in zip(self.dataset.image_files, self.dataset.label_files, strict=True):
             stop_flag.raise_if_set()
