@@ -16,7 +16,9 @@ from lib.evaluation.tables import (
     error_column,
     group,
     improved_column,
-    score_groups,
+    list_scores,
+    mean,
+    number_samples,
     standard_error,
     summarize,
 )
@@ -27,8 +29,9 @@ class RunScores(NamedTuple):
     """The scores of one run on a dataset."""
 
     means: Row
-    samples: dict[Metric, list[float]]  # the score of each sample; NaN where the metric is undefined
-    rows: Sequence[Row]  # from which both were computed
+    rows: Sequence[Row]  # from which the means were computed
+    samples: np.ndarray  # the index of the sample of each row
+    metrics: Sequence[Metric]
     dataset: Any
 
 
@@ -41,19 +44,24 @@ class Comparison(NamedTuple):
     def to_row(self) -> Row:
         """Return the differences of the means, ours minus theirs, under a name such as "base - slic".
 
-        Each metric gets the standard error of the differences of the samples. If it has a better direction,
-        it also gets the number of samples on which ours is better. A tie is not an improvement.
+        Each difference gets its standard error. If the metric has a better direction, it also gets the number
+        of samples on which ours is better. A tie is not an improvement. A score that is undefined in either
+        run is skipped in both.
         """
         ours, theirs = self.ours.means, self.theirs.means
         row = {name: ours[name] for name in ("dataset", *RUN, "images", "pairs") if name in ours}
         row["method"] = f"{ours['method'].removesuffix('@' + theirs['method'])} - {theirs['method']}"
-        for metric, scores in self.ours.samples.items():
-            differences = np.subtract(scores, self.theirs.samples[metric])
-            row["samples"] = len(differences)
-            row[metric.name] = ours[metric.name] - theirs[metric.name]
-            row[error_column(metric.name)] = standard_error(differences.tolist())
+        samples = self.ours.samples
+        row["samples"] = int(samples.max()) + 1
+        for metric in self.ours.metrics:
+            differences = list_scores(self.ours.rows, metric.name) - list_scores(
+                self.theirs.rows, metric.name
+            )
+            row[metric.name] = mean(differences)
+            row[error_column(metric.name)] = standard_error(differences, samples)
             if metric.higher_is_better is not None and not np.isnan(differences).all():
-                row[improved_column(metric.name)] = int(np.count_nonzero(sign_of(metric) * differences > 0))
+                gains = sign_of(metric) * np.bincount(samples, np.nan_to_num(differences))
+                row[improved_column(metric.name)] = int(np.count_nonzero(gains > 0))
         return row
 
 
@@ -68,7 +76,7 @@ def collect_runs(rows: Sequence[Row], dataset: Any, seconds: Sequence[float] = (
     all_means = summarize(rows, seconds, groups)
     metrics = [metric for name, metric in ALL_METRICS.items() if name in rows[0]]
     return [
-        RunScores(means, {each: score_groups(own, each.name, groups) for each in metrics}, own, dataset)
+        RunScores(means, own, number_samples(own, groups), metrics, dataset)
         for means, own in zip(all_means, group(rows, RUN).values(), strict=True)
     ]
 

@@ -71,10 +71,36 @@ def score_groups(rows: Iterable[Row], metric: str, groups: Iterable[Any]) -> lis
     return [mean(values) for values in scene_scores.values()]
 
 
-def standard_error(scores: Sequence[float]) -> float | None:
-    """Return the standard error of the mean of independent scores; None if there are fewer than two."""
-    known = [score for score in scores if not math.isnan(score)]
-    return float(np.std(known, ddof=1) / len(known) ** 0.5) if len(known) > 1 else None
+def list_scores(rows: Iterable[Row], metric: str) -> np.ndarray:
+    """Return the score in each row of a run. A metric that needs no annotation counts once per image."""
+    is_repeated = metric in SPIXEL_METRICS
+    return np.array([math.nan if is_repeated and row.get("annotation") else row[metric] for row in rows])
+
+
+def number_samples(rows: Sequence[Row], groups: Iterable[Any]) -> np.ndarray:
+    """Return the index of the sample of each row of a run. `groups` has the sample of each image."""
+    sample_of = dict(zip(dict.fromkeys(row["image"] for row in rows), groups, strict=True))
+    numbers = {key: idx for idx, key in enumerate(dict.fromkeys(sample_of.values()))}
+    return np.array([numbers[sample_of[row["image"]]] for row in rows])
+
+
+def standard_error(scores: Sequence[float] | np.ndarray, samples: np.ndarray | None = None) -> float | None:
+    """Return the standard error of the mean of the scores that are not NaN, or None for a single sample.
+
+    `samples` has the index of the independent sample of each score, such as its video. By default, each score
+    is a sample. If all samples have equally many scores, the result is the usual error of their means.
+    """
+    is_known = ~np.isnan(scores)
+    samples = np.arange(len(scores)) if samples is None else samples
+    _, indices, counts = np.unique(samples[is_known], return_inverse=True, return_counts=True)
+    if len(counts) < 2:
+        return None
+    means, weights = np.bincount(indices, np.compress(is_known, scores)) / counts, counts / counts.sum()
+    # The cluster-robust variance allows long videos to vary more than short ones. If a few videos have most
+    # of the weight, it is far too small, because the mean follows them. The pooled variance then takes over.
+    robust = len(counts) / (len(counts) - 1) * np.sum((weights * (means - weights @ means)) ** 2)
+    pooled = np.var(means, ddof=1) * np.sum(weights**2)
+    return math.sqrt(max(robust, pooled))
 
 
 def to_rows(entries: Iterable[Mapping[str, Any]]) -> list[Row]:
@@ -114,9 +140,10 @@ def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), groups: Sequen
     summaries = [_summarize_run(run_rows, video="") for run_rows in runs]
     for summary, median, run_rows in zip(summaries, seconds, runs, strict=False):
         summary["seconds"] = median
+        samples = number_samples(run_rows, groups)
         for name in WITH_ERRORS:
             if name in summary:
-                summary[error_column(name)] = standard_error(score_groups(run_rows, name, groups))
+                summary[error_column(name)] = standard_error(list_scores(run_rows, name), samples)
     return summaries
 
 

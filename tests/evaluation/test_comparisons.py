@@ -6,6 +6,7 @@ import re
 import threading
 from collections import Counter, defaultdict
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -16,9 +17,12 @@ import eval_base_model
 import eval_optflow_composite_model
 from helpers import fails_with
 from lib.checkpoints.weights import load_model
+from lib.datasets.base import FileDataset
 from lib.datasets.bsds import BSDSDataset
 from lib.evaluation import evaluate, figures, scoring
+from lib.evaluation.comparisons import Comparison, collect_runs
 from lib.evaluation.methods import BASELINES, FunctionMethod, NetworkMethod, list_runs
+from lib.evaluation.tables import standard_error
 from lib.metrics import score_label_maps
 from lib.networks.detector import ContourNetwork
 from lib.networks.unet import UNetExtractor
@@ -57,9 +61,6 @@ def check_with_scipy(difference, scores, metric, sign, sample_of):
     ours, theirs = samples
     assert float(difference[metric]) == pytest.approx(np.mean(ours - theirs))
     assert float(difference[f"{metric}_error"]) == pytest.approx(stats.sem(ours - theirs))
-    if stats.sem(ours - theirs) > 0:
-        t_value = float(difference[metric]) / float(difference[f"{metric}_error"])
-        assert t_value == pytest.approx(stats.ttest_rel(ours, theirs).statistic)
     assert int(difference[f"{metric}_improved"]) == np.sum(sign * ours > sign * theirs)
     assert int(difference["samples"]) == len(ours)
 
@@ -76,6 +77,33 @@ def test_paired_errors_over_images_are_those_of_scipy(argv, caplog):
     asa, error = (float(differences[0][name]) for name in ("asa", "asa_error"))
     assert re.search(rf"base.pth - grid .* {re.escape(f'{asa:+.4f} | {error:.4f} |')} +4/4", caplog.text)
     assert "base - grid" in Path("o/summary.md").read_text()
+
+
+@pytest.mark.parametrize("lengths", [20 * [10], range(2, 100, 5), [60] + 19 * [3], [100, 100] + 18 * [3]])
+@pytest.mark.parametrize("frame_noise", [0, 1])
+def test_two_standard_errors_rarely_find_a_difference_that_does_not_exist(lengths, frame_noise):
+    rng, videos = np.random.default_rng(0), np.repeat(np.arange(20), lengths)
+    trials = rng.normal(size=(1000, 20))[:, videos] + rng.normal(0, frame_noise, (1000, len(videos)))
+    rate = np.mean([abs(each.mean()) > 2 * standard_error(each, videos) for each in trials])
+    assert 0.01 < rate < 0.075  # The t-test has 0.06 for 20 equal videos.
+
+
+def test_a_long_video_weighs_as_much_in_the_error_as_in_the_mean():
+    videos = list("aaaabc")
+
+    def run(method, values):
+        row = {"dataset": "x", "method": method, "requested": 2, "pos_scale": None}
+        return [{**row, "image": str(idx), "asa": asa} for idx, asa in enumerate(values)]
+
+    dataset = FileDataset()
+    with patch.object(FileDataset, "sequence_keys", videos):
+        runs = collect_runs(run("a", [0.9] * 4 + [0.3, 0.3]) + run("b", [0.3] * 6), dataset, seconds=[1, 1])
+    difference = Comparison(*runs).to_row()
+    error = np.std([0.6, 0, 0], ddof=1) * np.linalg.norm([4 / 6, 1 / 6, 1 / 6])
+    assert [difference[name] for name in ("asa", "asa_error", "asa_improved")] == pytest.approx(
+        [0.4, error, 1]
+    )
+    assert [runs[0].means[name] for name in ("asa", "asa_error")] == pytest.approx([0.7, error])
 
 
 def test_a_composite_is_paired_over_videos(flow_argv, tmp_path, caplog):
