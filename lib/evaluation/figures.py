@@ -6,6 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from matplotlib import colormaps
+from matplotlib.colors import Normalize
+from PIL import Image
 
 from lib.datasets.base import SegmentedImage, check_image
 from lib.evaluation.methods import Method, Run, Setting
@@ -14,14 +17,15 @@ from lib.evaluation.scoring import segment_image
 from lib.evaluation.tables import CURVE, Row, group, mean
 from lib.metrics.definitions import ALL_METRICS, Metric, score_label_maps
 from lib.metrics.label_map import VOID, LabelMap, Pair
-from lib.outputs.drawing import draw_boundaries
+from lib.outputs.drawing import draw_boundaries, draw_flow
 from lib.outputs.plots import Curve, Panel, draw_sheet, plot_curves, save_figure
 from lib.runtime.reuse import NetworkCache
 
-_LEAK_COLOR = np.array([255, 0, 0])  # RGB
+_LEAK_COLOR = 255, 0, 0  # RGB
 _LEAKS = "Red pixels get a wrong label if each superpixel takes its majority label."
 _N_SHEET_IMAGES = 4  # in the figure of a training run
 _SHEET_DPI = 200
+_MAX_SHOWN_CHANNELS = 3  # Each extra channel takes a column.
 _PANEL_PIXELS = 640  # A ground-truth boundary is 2 pixels wide in an image that is this wide.
 
 
@@ -63,10 +67,11 @@ def write_comparison(path: Path, dataset: Any, methods: Mapping[str, Method], n_
 def draw_panels(
     image: SegmentedImage, runs: Mapping[str, Run], metric: Metric, cache: NetworkCache
 ) -> dict[str, Panel]:
-    """Draw the first annotation of an image, and the superpixels and the score of each run, by its title."""
+    """Draw the first annotation of an image, its extra channels, and each run, by their titles."""
     gt_labels = image.annotations[0]
     width = math.ceil(2 * gt_labels.shape[1] / _PANEL_PIXELS)
     panels = {"ground truth": Panel(draw_boundaries(image.image_rgb, gt_labels, width=width), image.name)}
+    panels |= _draw_extra(image)
     label_maps, _ = segment_image(image, list(runs.values()), cache)
     scores = score_label_maps(label_maps, image.image_rgb, image.annotations, ["n_spixels", metric.name])
     for title, labels, (of_spixels, pairs) in zip(runs, label_maps, scores, strict=True):
@@ -82,13 +87,38 @@ def write_sheet(path: Path, rows: Sequence[tuple[str, Mapping[str, Panel]]], cap
 
 
 def draw_leaks(image_rgb: np.ndarray, labels: np.ndarray, gt_labels: np.ndarray) -> np.ndarray:
-    """Draw superpixels, and color the pixels red that ASA counts as errors.
+    """Draw superpixels over the image in gray, and color the pixels red that ASA counts as errors.
 
     These pixels lie outside the ground truth segment that their superpixel overlaps most.
     """
     spixels, segments = LabelMap(labels), LabelMap(gt_labels, with_void=True)
     majority = Pair(spixels, segments).majority
     leaks = (segments.labels != VOID) & (majority[spixels.labels] != segments.labels)
-    picture = image_rgb.copy()
-    picture[leaks] = (0.3 * picture[leaks] + 0.7 * _LEAK_COLOR).astype(np.uint8)
-    return draw_boundaries(picture, labels)
+    picture = draw_boundaries(np.asarray(Image.fromarray(image_rgb).convert("L").convert("RGB")), labels)
+    picture[leaks] = _LEAK_COLOR  # Most errors are thin, so a boundary would hide them.
+    return picture
+
+
+def _draw_extra(image: SegmentedImage) -> dict[str, Panel]:
+    """Draw the forward flow of an image, or its first extra channels, by their titles."""
+    if image.extra is None:
+        return {}
+    height, width, n_channels = image.extra.shape
+    if "flow" in image.channel_inputs:
+        flow = np.nan_to_num(image.extra)
+        if not flow[..., :2].any():  # The last frame of a shot has only backward flow.
+            flow[..., :2] = -flow[..., 2:]
+        forward = draw_flow(flow)[:height, :width]
+        return {"optical flow": Panel(forward, "hue: direction, saturation: speed")}
+    panels = {}
+    for idx in range(min(n_channels, _MAX_SHOWN_CHANNELS)):
+        values = np.ma.masked_invalid(image.extra[..., idx])
+        measured = values.compressed() if values.count() else np.zeros(1)
+        low, high = np.percentile(measured, (1, 99))
+        if low == high:  # A small object on a constant background must stay visible.
+            low, high = measured.min(), measured.max()
+        colors = colormaps["viridis"](Normalize(low, high)(values), bytes=True)[..., :3]  # Holes are black.
+        caption = f"{low:.4g} (violet) to {high:.4g} (yellow)" if values.count() else "missing"
+        title = "extra channel" if n_channels == 1 else f"extra channel {idx + 1} of {n_channels}"
+        panels[title] = Panel(colors, caption)
+    return panels

@@ -9,8 +9,10 @@ from lib.datasets.base import SegmentedImage
 from lib.evaluation import figures
 from lib.evaluation.evaluate import run_evaluation
 from lib.evaluation.examples import choose_examples
-from lib.evaluation.methods import GRID
+from lib.evaluation.methods import GRID, Setting
 from lib.evaluation.record import EvaluationSet
+from lib.metrics.definitions import ALL_METRICS
+from lib.runtime.reuse import NetworkCache
 
 HALVES = np.repeat([[0, 1]], 20, axis=0).repeat(50, axis=1).astype(np.int32)
 
@@ -87,3 +89,25 @@ def test_wrong_pixels_are_red_in_the_column_after_the_ground_truth(tmp_path, ren
     assert rows.max() < figure.height / 2
     assert cols.min() > 0.75 * figure.width
     assert np.ptp(cols) > 2 * np.ptp(rows)
+
+
+def draw_panels(extra, n_vector_channels=0):
+    image = SegmentedImage("a", np.zeros((20, 100, 3), np.uint8), [HALVES], extra, n_vector_channels)
+    return figures.draw_panels(image, {"grid": (GRID, Setting(2))}, ALL_METRICS["asa"], NetworkCache())
+
+
+def test_depth_has_a_column_with_black_holes():
+    depth = np.float32(500 + 100 * HALVES[..., None])
+    depth[0, 0] = np.nan
+    panels = draw_panels(depth)
+    assert list(panels) == ["ground truth", "extra channel", "grid"]
+    shown, caption = panels["extra channel"]
+    assert [shown[0, col].tolist() for col in (0, 1, 99)] == [[0, 0, 0], [68, 1, 84], [253, 231, 36]]
+    assert caption == "500 (violet) to 600 (yellow)"
+    assert draw_panels(np.dstack([depth, np.nan * depth]))["extra channel 2 of 2"].caption == "missing"
+
+
+@pytest.mark.parametrize("motion", [(0, 3, 0, -3), (0, 0, 0, -3)], ids=["middle frame", "last frame"])
+def test_flow_has_a_column(motion):
+    shown, _ = draw_panels(np.float32(HALVES[..., None] * motion), 4)["optical flow"]
+    np.testing.assert_array_equal(shown, np.where(HALVES[..., None], (255, 0, 0), 255))

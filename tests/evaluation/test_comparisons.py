@@ -152,6 +152,26 @@ def test_a_checkpoint_has_one_name_in_tables_and_figures(argv, base_weights, mon
     assert {name for cell in cells for name in re.split("@| - ", cell)} == {"method", "theirs", *names}
 
 
+def test_the_evaluated_models_can_be_named(flow_argv, base_weights, composite_weights, tmp_path, monkeypatch):
+    drawn = {}
+    monkeypatch.setattr(figures, "draw_sheet", lambda rows, caption: drawn.update(rows[0][1]))
+    monkeypatch.setattr(figures, "save_figure", lambda *arguments, **options: None)
+    ours = composite_weights.rename(tmp_path / "ours.pth")
+    models = [f"--base_model_weights=rgb={base_weights}", f"--comp_model_weights=ours={ours}"]
+    eval_optflow_composite_model.main([*flow_argv, *models, "--nspix=6", "--metrics=asa", "--limit=1"])
+    assert list(drawn) == ["ground truth", "optical flow", "rgb", "rgb, training_free", "ours"]
+    differences = read_rows(tmp_path / "o/comparisons.csv")
+    assert [row["method"] for row in differences] == ["ours - rgb", "ours - training_free"]
+
+
+def test_a_path_may_contain_an_equals_sign(argv, base_weights, capsys):
+    base_weights.rename("lr=0.1.pth")
+    (rows,) = eval_base_model.main([*argv, "--nspix=6", "--base_model_weights=lr=0.1.pth"]).values()
+    assert [(row["method"], row["model"]) for row in rows] == [("base", "lr=0.1.pth")]
+    named = [*argv, "--base_model_weights=grid=lr=0.1.pth", "--compare=grid"]
+    assert "two methods are named grid" in fails_with(eval_base_model.main, named, capsys)
+
+
 def test_an_extended_evaluation_equals_a_single_run(argv, monkeypatch):
     Path("theirs").mkdir()
     np.save("theirs/101.npy", np.indices((60, 92))[1] // 10)

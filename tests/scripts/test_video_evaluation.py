@@ -155,7 +155,7 @@ def test_frames_are_released_as_the_video_goes_on():
         (["--video_metrics=False", "--compare", "a={masks}"], "--compare a: {masks} .*need --video_metrics"),
         (["--compare", "a={tmp}/none"], "--compare a={tmp}/none: no such method"),
         (["--compare", "a b={masks}"], "--compare a b={masks}: a name may only contain .* use NAME=FOLDER"),
-        (["--compare", "base_tracked={masks}"], "--compare: two methods are named base_tracked"),
+        (["--compare", "base_tracked={masks}"], "two methods are named base_tracked"),
         (["--compare", "a={short}"], "{short}/dogs.h5 has labels for 1 frames, but dogs has 2$"),
     ],
 )
