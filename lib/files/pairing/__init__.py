@@ -13,7 +13,7 @@ Read the modules in this order:
 1. `rule` applies the steps above, in `pair_files`.
 2. `listing` and `candidates` list the files of a folder or a pattern.
 3. `kinds` holds the words that say what a file is, such as "mask", and `names` matches the other words.
-4. `numbering` reads frame numbers and timestamps, and `sequences` groups files into videos.
+4. `clocks` and `numbering` read frame numbers and timestamps, and `sequences` groups files into videos.
 5. `titles` matches frame numbers, and `scenes` tells the folders of different scenes apart.
 6. `first_frames` handles labels that are named like their video, and `mask_folders` those of other videos.
 7. `shifts` reports ground truth whose numbers seem to be shifted or ambiguous.

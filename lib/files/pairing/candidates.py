@@ -27,7 +27,8 @@ from lib.runtime.errors import InputError
 UNPACKED = "superpixels_unpacked_"  # starts the names of temporary folders of zip files
 
 OME = re.compile(r"(?i)\.ome$")  # QuPath takes this for a part of the file extension.
-NUMBER = re.compile(r"\.\d+\Z")  # of one of several annotations, at the end of the file's stem
+# This number of one of several annotations ends the stem of a file. In 10-20-30.500000, it is microseconds.
+NUMBER = re.compile(r"(?!(?<=\D\d\d)\.\d{6})\.\d+\Z")
 
 
 @dataclass(frozen=True, eq=False)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
+from lib.files.pairing.clocks import normalize_times
+
 _DIGITS = re.compile(r"\d+")
 _DECIMAL = re.compile(r"(?<!\d)(?<!\d\.)(\d+)\.(\d+)(?!\.?\d)")  # not a part of 2024.01.05
 _SECONDS_AND_NANOSECONDS = re.compile(r"(?<!\d)(1\d{9})[_-](\d+)")
@@ -49,12 +51,12 @@ def numbers_of(file: Path) -> tuple[str, ...]:
 
 
 def original_names(files: Sequence[Path]) -> list[str]:
-    """Return the stems of files without what an annotation tool has added."""
+    """Return the stems of files without what an annotation tool has added, and with `normalize_times`."""
     names = [_SUFFIX.sub("", file.stem) for file in files]
     prefixes = [name[:8] for name in names if _PREFIX.match(name)]
     # A date, a frame number or the ID of a video may look like the random prefix of a single name.
     is_random = not "".join(prefixes).isdecimal() and 3 * len(set(prefixes)) > 2 * len(prefixes)
-    return [_PREFIX.sub("", name) for name in names] if is_random else names
+    return normalize_times([_PREFIX.sub("", name) for name in names] if is_random else names)
 
 
 def split_names(files: Sequence[Path]) -> list[list[str]]:
