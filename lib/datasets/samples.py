@@ -21,12 +21,15 @@ class Sample(NamedTuple):
     """An image with its files. In a list of samples, the frames of a video are in the order of time."""
 
     image: Path
-    labels: Sequence[Label] = ()  # A frame without ground truth is only a neighbor.
+    labels: Sequence[
+        Label
+    ] = ()  # A frame without ground truth is only a neighbor; see also `reject_unlabeled`.
     split: str = UNSPLIT
     video: str = ""  # empty for an independent image
     name: str = ""  # in results, if that is not the stem of the image
     extra: Sequence[Source] = ()
     flow: FrameFiles = FrameFiles()
+    row_number: int | None = None  # in a table, as a spreadsheet shows it
     # Only the samples of a folder have the following fields.
     title: str | None = None  # what the file names call the video, which may continue in another split folder
     flow_error: str = ""  # why no stored flow was found, which matters only if the split is used

@@ -11,8 +11,8 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import cache
+from contextlib import contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
 from unicodedata import normalize
 
@@ -54,7 +54,7 @@ def read_table(path: Path) -> list[Sample]:
     first_rows: dict[object, int] = {}  # of each image, and of each stated name
     for number, row in rows.items():
         with _naming_row(number):
-            samples[number] = sample = _read_sample(row, files, n_sources)
+            samples[number] = sample = _read_sample(row, files, n_sources)._replace(row_number=number)
             for key in filter(None, (sample.image, sample.name)):
                 if first_rows.setdefault(key, number) != number:
                     advice = f"keep one row per image, and separate several files by '{SEPARATOR}'"
@@ -185,13 +185,29 @@ class _Files:
 
 
 def _split_lines(text: str) -> tuple[list[list[str]], int]:
-    """Return the cells of each line, and the index of the header, which also shows the delimiter."""
+    """Return the cells of each row, and the index of the header, which also shows the delimiter."""
+    lines = io.StringIO(f"{text}\n", newline=None).readlines()
     for delimiter in ",;\t":
-        lines = list(csv.reader(io.StringIO(text, newline=None), delimiter=delimiter, skipinitialspace=True))
-        for idx, line in enumerate(lines):
-            if len(line) > 1 and {"image", "ground_truth"} <= set(map(_column_name, line)):
-                return lines, idx
+        with suppress(csv.Error):  # With another delimiter, a quote may remain open.
+            for idx, cells in enumerate(csv.reader(lines, delimiter=delimiter, skipinitialspace=True)):
+                if {"image", "ground_truth"} <= set(map(_column_name, cells)):
+                    return _read_cells(lines, delimiter), idx
     raise InputError("needs a header with the columns image and ground_truth; see docs/training.md")
+
+
+def _read_cells(lines: Sequence[str], delimiter: str) -> list[list[str]]:
+    """Return the cells of each row; raise an InputError if an unclosed quote would swallow later rows."""
+    read = partial(csv.reader, delimiter=delimiter, skipinitialspace=True)
+    reader, rows, start = read(lines), list[list[str]](), 0
+    try:
+        for cells in reader:
+            if any("\n" in cell for cell in cells):  # In other rows, text after a closing quote is harmless.
+                next(read((line.replace('" ', '"') for line in lines[start : reader.line_num]), strict=True))
+            rows.append(cells)
+            start = reader.line_num
+    except csv.Error as error:
+        raise InputError(f"has an unclosed quote in row {len(rows) + 1}; close or delete it") from error
+    return rows
 
 
 def _column_name(cell: str) -> str:
@@ -229,8 +245,6 @@ def _read_sample(row: Row, files: _Files, n_sources: int) -> Sample:
         raise InputError(f"the split {row['split']} is unknown; write train, val or test")
     entries = dict.fromkeys(filter(None, files.split(row["ground_truth"])))
     labels = [label for entry in entries for label in files.open_labels(entry, image)]
-    if not labels and not row["video"]:
-        raise InputError(f"{image.name} has no ground truth, which only the frames of a video may lack")
     if any(label.file == image for label in labels):
         raise InputError(f"{image.name} is its own ground truth")
     extra: list = [*map(files.open_channels, files.split(row["extra"]))] or [None] * n_sources

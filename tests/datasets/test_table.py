@@ -15,9 +15,10 @@ import eval_optflow_composite_model
 import train_base_model
 import train_optflow_composite_model
 from helpers import fails_with, make_quadrants, make_texture, write_flo
+from lib.cli.datasets import take_split
 from lib.datasets.base import explain_single_video, fingerprint, groups_of
 from lib.datasets.folder import FolderDataset
-from lib.datasets.splits import find_splits, separate
+from lib.datasets.splits import FOR_EVALUATION, FOR_TRAINING, find_splits, separate
 from lib.datasets.videos import add_flow
 from lib.optflow.archive import write_flow_archive
 from lib.optflow.settings import FlowSettings
@@ -106,7 +107,7 @@ def test_tables_of_spreadsheets(text):
         ("train,,b.png,m", "row 3: .*m is a folder"),
         ("dev,,b.png,m/b.png", "row 3: the split dev is unknown"),
         ("val,,./a.png,m/b.png", r"row 3: .*a\.png is already in row 2"),
-        ("val,,b.png,", "row 3: b.png has no ground truth"),
+        ('val,,b.png,"m/b.png', "unclosed quote in row 3"),
         ("val,,,m/b.png", "row 3: the image is missing"),
         ("val,,b.png,m/b.png,x", "row 3 has more cells"),
     ],
@@ -115,6 +116,38 @@ def test_an_error_names_its_row(row, message):
     save_images("a", "b")
     with pytest.raises(InputError, match=message):
         open_table("split,video,image,ground_truth", "train,,a.png,m/a.png", row)
+
+
+@pytest.mark.parametrize("delimiter", ",;")
+@pytest.mark.parametrize("later", ["", '"fine"', '"open too', 30_000 * "long "], ids=len)
+def test_an_unclosed_quote_names_its_row(delimiter, later):
+    save_images(*"abc")
+    lines = [
+        "image,ground_truth,note",
+        'a.png,m/a.png,"two\nlines"',
+        'b.png,m/b.png,"blurred',
+        f"c.png,m/c.png,{later}",
+    ]
+    with pytest.raises(InputError, match="unclosed quote in row 3"):
+        open_table(*(line.replace(",", delimiter) for line in lines))
+
+
+def test_closed_quotes_may_hold_lines_and_precede_text():
+    save_images(*"abc")
+    notes = '"two\nlines"', '"good" enough', '5" wide'
+    rows = (f'"{name}.png" ,m/{name}.png,{note}' for name, note in zip("abc", notes, strict=True))
+    assert len(open_table("image,ground_truth,note", *rows)) == 3
+
+
+def test_rows_without_ground_truth_stop_only_a_command_that_uses_their_split(caplog):
+    save_images(*"abcd")
+    rows = "split,image,ground_truth", "train,a.png,m/a.png", "val,b.png,m/b.png", "test,c.png,"
+    assert find_splits(take_split(open_table(*rows), "evaluation", FOR_EVALUATION)) == ["val"]
+    assert "skipped the rows of the test split, because none has ground truth" in caplog.text
+    dataset = open_table(*rows, "test,d.png,m/d.png")
+    assert find_splits(take_split(dataset, "training", FOR_TRAINING)) == ["train"]
+    with pytest.raises(InputError, match=r"row 4: c\.png has no ground truth"):
+        take_split(dataset, "evaluation", FOR_EVALUATION)
 
 
 @pytest.mark.parametrize(
