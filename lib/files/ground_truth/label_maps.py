@@ -34,6 +34,7 @@ _NPY_HEADER_BYTES = 64  # A .npy file states its data type within this many byte
 
 _MAX_COLORS = 1000  # A file with more colors is a natural image rather than a label map.
 _FLAT_SIDE, _MAX_RIPPLE = 5, 16  # Within this many pixels, a class in a JPEG file varies less than this.
+_MAX_SOFT_WIDTH = 5  # pixels from the background to the middle of a thin object in a JPEG file
 
 CUT_OUT = "cut-out of an image"  # The web demo writes this into the header of its cut-outs.
 _MIN_TEXTURED = (
@@ -244,7 +245,9 @@ def _threshold_lossy_mask(stored: StoredImage) -> np.ndarray:
     pixels = np.ma.filled(stored.pixels, 0)
     colors = _read_paint(pixels) if stored.has_opacity else pixels
     brightness = colors.max(axis=2)
-    is_between = (brightness > 31) & (brightness < 224)
+    # Gray pixels near solid black or white are soft edges, which make up most of a thin object.
+    is_solid = (maximum_filter(brightness, 3) <= 31) | (minimum_filter(brightness, 3) >= 224)
+    is_between = (brightness > 31) & (brightness < 224) & ~maximum_filter(is_solid, 2 * _MAX_SOFT_WIDTH + 1)
     # A small class shows in flat areas, which neither ringing nor a soft edge has.
     window = _FLAT_SIDE, _FLAT_SIDE, 1
     is_flat = (maximum_filter(colors, window) - minimum_filter(colors, window)).max(axis=2) < _MAX_RIPPLE

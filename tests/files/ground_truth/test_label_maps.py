@@ -130,6 +130,17 @@ def test_formats_that_lose_details_keep_black_and_white(tmp_path, name):
             read_label_map(tmp_path / name)
 
 
+@pytest.mark.parametrize("is_inverted", [False, True])
+def test_thin_objects_with_soft_edges_are_read_from_jpeg(tmp_path, is_inverted):
+    lines = (np.indices((80, 124)).sum(axis=0) % 24 < 7) ^ is_inverted
+    soft = Image.fromarray(np.uint8(255 * lines)).resize((62, 40), Image.Resampling.BILINEAR)
+    soft.save(tmp_path / "a.jpg")
+    assert np.mean(read_label_map(tmp_path / "a.jpg") == (np.asarray(soft) > 127)) > 0.95
+    Image.fromarray(np.random.default_rng(0).integers(0, 256, (40, 62), np.uint8)).save(tmp_path / "a.jpg")
+    with pytest.raises(InputError, match="corrupts labels"):
+        read_label_map(tmp_path / "a.jpg")
+
+
 @pytest.mark.parametrize("color", [(255, 255, 255), (0, 0, 0), (200, 30, 30)])
 @pytest.mark.parametrize("peak", [255, 100])
 def test_a_soft_brush_on_a_transparent_layer_ends_at_half_its_alpha(tmp_path, color, peak):
