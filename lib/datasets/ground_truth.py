@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import reduce
 
 import numpy as np
+from scipy import ndimage
 from scipy.ndimage import gaussian_gradient_magnitude, maximum_filter, minimum_filter
 from skimage.measure import label
 from skimage.segmentation import clear_border, find_boundaries
@@ -34,9 +35,10 @@ _MAX_SCRIBBLE_AREA, _MAX_SCRIBBLE_WIDTH = 0.2, 0.06
 # The image gradient on the outlines of real objects is at least this many times the gradient nearby.
 _MIN_EDGE_RATIO = 1.1
 _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin objects also look like scribbles
-# A wide shape is a sample of its surroundings if its outline avoids edges, or if its colors differ from those
-# around it by less than this many standard deviations.
-_AVOIDING_RATIO, _MAX_SAMPLE_CONTRAST = 0.85, 0.2
+# A wide shape is a sample of its surroundings if their mean colors differ by at most this many standard
+# deviations. A lower value misses samples in textures, and a higher one rejects loose outlines of objects.
+_MAX_SAMPLE_CONTRAST = 0.6
+_REACH = 7  # pixels from an outline that count as its surroundings
 
 
 def check_mask_sizes(*datasets: FileDataset) -> None:
@@ -66,21 +68,23 @@ def has_objects(dataset: FileDataset) -> bool:
 
 
 def reject_strokes(*datasets: FolderDataset) -> None:
-    """Raise an InputError if the ground truth consists of strokes, unless an option states their meaning.
+    """Raise an InputError if the ground truth consists of strokes or sample polygons, without `ignore_label`.
 
-    Wide shapes pass, because they may be complete masks of objects that differ only in texture or motion.
+    Complete masks of camouflaged objects look the same, unless an extra channel shows their boundaries.
     """
     if any(each.ignore_label is not None or each.background is not None for each in datasets):
         return
     n_with_objects, scribbled = 0, []
     for dataset in datasets:
         for idx in _sample_indices(dataset):
-            # Most masks pass by their shape alone, so the flow and the extra channels are read later.
-            labels = dataset.read(dataset.image_files[idx], dataset.label_files[idx]).annotations[0]
-            if _has_two_labels(labels):
+            # Most masks pass by the image alone, so the flow and the extra channels are read later.
+            image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
+            if _has_two_labels(image.annotations[0]):
                 n_with_objects += 1
-                background, is_object = _find_objects(labels)
-                if _are_strokes(is_object) and _is_scribbled(image := dataset[idx], background, is_object):
+                background, is_object = _find_objects(image.annotations[0])
+                if _is_scribbled(image, background, is_object) and (
+                    not dataset.extras or _is_scribbled(dataset[idx], background, is_object)
+                ):
                     scribbled.append((image.name, background))
     if len(scribbled) > _MAX_SCRIBBLED_FRACTION * n_with_objects:
         text = _describe_scribbles(*scribbled[0])
@@ -127,9 +131,10 @@ def _find_objects(labels: np.ndarray) -> tuple[int, np.ndarray]:
 
 def _is_scribbled(image: SegmentedImage, background: int, is_object: np.ndarray) -> bool:
     """Return True if the objects ignore the edges of the image and of any extra channels."""
-    is_background = image.annotations[0] == background
-    extra = [] if image.extra is None else [fill_holes(image.extra)]
-    return all(_are_samples(is_object, is_background, each) for each in (image.image_rgb, *extra))
+    labels, extra = image.annotations[0], [] if image.extra is None else [fill_holes(image.extra)]
+    return all(
+        _are_samples(labels, is_object, labels == background, each) for each in (image.image_rgb, *extra)
+    )
 
 
 def _describe_scribbles(name: str, unlabeled: int) -> str:
@@ -155,29 +160,42 @@ def _resolving_area(labels: np.ndarray, is_object: np.ndarray) -> float:
     return float(min(labels.size / (_SPIXELS_PER_OBJECT * len(areas)), _MAX_RELATIVE_AREA * typical_area))
 
 
-def _are_samples(is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> bool:
+def _are_samples(
+    labels: np.ndarray, is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray
+) -> bool:
     """Return True for strokes or polygons whose outlines ignore the edges of channels (H, W, C).
 
     Vessels, roads and small cells are sparse and thin too, but their outlines lie on edges.
     """
     is_outline = find_boundaries(is_object) & find_boundaries(is_background)
-    is_around = maximum_filter(is_outline, 15)
-    is_near = is_around & ~maximum_filter(is_outline, 5)  # 3 to 7 pixels away
+    is_near = maximum_filter(is_outline, 2 * _REACH + 1) & ~maximum_filter(is_outline, 5)
     if not is_near.any():
         return False
-    planes = np.moveaxis(channels, 2, 0)
+    (box,) = ndimage.find_objects(np.uint8(is_near | is_outline))  # The gradient takes most of the time.
+    planes = np.moveaxis(channels[box], 2, 0)
     gradient = reduce(np.add, (gaussian_gradient_magnitude(each.astype(np.float32), 1) for each in planes))
-    on_outline, nearby = gradient[is_outline].mean(), gradient[is_near].mean()
-    if on_outline > _MIN_EDGE_RATIO * nearby:
+    if gradient[is_outline[box]].mean() > _MIN_EDGE_RATIO * gradient[is_near[box]].mean():
         return False
     if _are_strokes(is_object):
         return True
     # Coarse masks of roads ignore edges too. Unlike samples, nearly all of them run out of the image.
     if 10 * clear_border(is_object).sum() < is_object.sum():
         return False
-    inside, outside = (channels[is_around & side].mean(axis=0) for side in (is_object, is_background))
-    is_alike = np.abs(inside - outside) <= _MAX_SAMPLE_CONTRAST * channels[is_around].std(axis=0)
-    return bool(is_alike.all() or on_outline < _AVOIDING_RATIO * nearby)
+    shapes = label(np.where(is_object, labels, VOID), background=VOID)
+    return _resemble_surroundings(shapes, is_background, channels)
+
+
+def _resemble_surroundings(shapes: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> bool:
+    """Return True if most of the numbered `shapes` (H, W), by area, look like the background around them."""
+    rings = maximum_filter(shapes, 2 * _REACH + 1) * is_background
+    numbers = np.unique(rings[rings > 0])
+    is_alike = np.ones(len(numbers), bool)
+    for plane in np.moveaxis(channels.astype(np.float64), 2, 0):
+        with np.errstate(invalid="ignore"):  # SciPy also averages over unused numbers.
+            spread = ndimage.standard_deviation(plane, shapes + rings, numbers)
+        contrast = ndimage.mean(plane, shapes, numbers) - ndimage.mean(plane, rings, numbers)
+        is_alike &= np.abs(contrast) <= _MAX_SAMPLE_CONTRAST * spread
+    return 2 * np.count_nonzero(np.isin(shapes, numbers[is_alike])) > np.count_nonzero(shapes)
 
 
 def _are_strokes(is_object: np.ndarray) -> bool:

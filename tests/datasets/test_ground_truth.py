@@ -5,10 +5,14 @@ import pytest
 from PIL import Image
 from skimage.segmentation import find_boundaries
 
-from helpers import make_quadrants
+import choose_settings
+import classify_superpixels
+import eval_base_model
+import train_base_model
+from helpers import fails_with, make_quadrants
 from lib.datasets.base import SegmentedImage
 from lib.datasets.folder import FolderDataset
-from lib.datasets.ground_truth import survey_objects
+from lib.datasets.ground_truth import reject_strokes, survey_objects
 from lib.runtime.errors import InputError
 
 IMAGE, SEGMENTS = make_quadrants()
@@ -62,3 +66,43 @@ def test_a_coarse_road_is_not_a_sample_polygon(columns, is_sparse):
     )
     labels[35:65, columns] = 1
     assert survey_objects({"data": [SegmentedImage("a", image_rgb, [labels])]})[1] == is_sparse
+
+
+@pytest.fixture
+def samples(tmp_path):
+    """A dataset with a sample polygon of another size in each of three classes."""
+    rows, cols = np.indices((96, 129))
+    colors = np.array([(40, 70, 160), (90, 150, 60), (200, 180, 90)])[cols // 43]
+    image = np.random.default_rng(0).normal(colors, 10).clip(0, 255)
+    distances = np.maximum(np.abs(rows - 40), np.abs(cols % 43 - 21))
+    return write_dataset(tmp_path, image, (1 + cols // 43) * (distances < 5 + 4 * (cols // 43)))
+
+
+@pytest.mark.parametrize(
+    ("script", "options"),
+    [
+        (eval_base_model, []),
+        (choose_settings, ["--weights=fast", "--out=tuned.pth"]),
+        (classify_superpixels, ["images"]),
+        (train_base_model, ["--out_dir=log", "--train_iter=1"]),
+    ],
+    ids=["evaluation", "settings", "classifier", "training"],
+)
+def test_sample_polygons_stop_every_command(samples, script, options, capsys, monkeypatch):
+    monkeypatch.chdir(samples)
+    error = fails_with(script.main, [*options, "--data_root=."], capsys)
+    assert "sample polygons" in error
+    assert "--ignore_label 0" in error
+
+
+def test_camouflaged_objects_pass_with_an_unused_label_or_with_depth(samples):
+    reject_strokes(FolderDataset(samples, ignore_label=-1))
+    (samples / "depth").mkdir()
+    np.save(samples / "depth/a.npy", 2 - np.float32(np.asarray(Image.open(samples / "masks/a.png")) > 0))
+    reject_strokes(FolderDataset(samples, channels={"sources": [str(samples / "depth")]}))
+
+
+def test_a_loose_outline_is_not_a_sample_polygon(tmp_path):
+    radius = np.hypot(ROWS - 30, COLS - 30)
+    image = np.random.default_rng(0).normal(80 + 100 * (radius < 15), 10)
+    reject_strokes(FolderDataset(write_dataset(tmp_path, image, radius < 20)))

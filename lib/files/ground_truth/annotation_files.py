@@ -10,7 +10,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -57,6 +57,7 @@ class DrawnImage:
     fields: Mapping[Hashable, Mapping[str, Any]] | None = None  # the attributes of VIA, by identifier
     skipped: Sequence[Shape] = ()  # the points, lines, boxes and unknown shapes in the whole file
     numbers: Mapping[Hashable, Any] | None = None  # the category IDs of COCO, by identifier
+    boxes: Mapping[Hashable, Any] = field(default_factory=dict)  # of COCO and YOLO, as shapes by identifier
     position: tuple[int, int] = 0, 1  # the index of this entry, and the number of entries in its file
 
     def describe(self, key: tuple[str, Hashable]) -> Shape:
@@ -68,7 +69,8 @@ class DrawnImage:
         """Rasterize the shapes to a label map, (H, W) int32, with objects from 1 and the background 0.
 
         Smaller shapes cover larger ones, unless the larger shape has a higher `z_order` in CVAT. The category
-        `__ignore__` of labelme is masked, and damaged shapes are skipped.
+        `__ignore__` of labelme is masked, and damaged shapes are skipped. If an object without a usable shape
+        has a bounding box, the background in that box is masked.
 
         If the image was resized after it was annotated, the map is resized to `size`. If the aspect ratios
         differ, the map keeps the size that the file states.
@@ -99,6 +101,10 @@ class DrawnImage:
                 is_inside = (rows >= 0) & (rows < height) & (columns >= 0) & (columns < width)
                 number, n_pixels = numbers.setdefault(key, len(numbers) - 1), int(is_inside.sum())
                 lay_on_top(labels, areas, (rows[is_inside], columns[is_inside]), number, n_pixels)
+            for identifier in self.boxes.keys() - {identifier for _, identifier in numbers}:
+                with suppress(InputError, TypeError, ValueError):  # The box is damaged too.
+                    if box := _find_pixels(self.boxes[identifier], (height, width)):
+                        labels[box] = np.where(labels[box] == 0, VOID, labels[box])
             categories = [category for category, _ in numbers]  # from the label -1
             if self.of_superpixels:
                 labels = _join_touching(labels, categories)
@@ -133,11 +139,11 @@ def read_annotations(file: Path, *, is_truth: bool = False) -> list[DrawnImage]:
     """Return the images that an annotation file lists. A file without any shape yields an empty list.
 
     With `is_truth`, superpixels that were exported to an annotation tool are skipped until they get a
-    category.
+    category. Only ground truth keeps its `boxes`.
     """
     with named_errors(file, "annotation file"):
         if file.suffix.lower() == ".txt":
-            return [*_read_yolo(file)]
+            return [*_read_yolo(file, is_truth=is_truth)]
         if file.suffix.lower() == ".xml":
             text = read_text(file)
             images = list(_read_cvat(file, ElementTree.fromstring(text)))
@@ -156,11 +162,10 @@ def _keep_usable_shapes(images: list[DrawnImage], text: str, *, is_truth: bool) 
     for idx, image in enumerate(images):
         shapes = [each for each in image.shapes if not (is_truth and each[0][0] == SUPERPIXEL)]
         skipped += [image.describe(key) for key, shape in shapes if not _has_area(shape)]
+        boxes = {key: image.boxes[key] for (_, key), _ in shapes if is_truth and key in image.boxes}
         shapes = [(key, shape) for key, shape in shapes if shape is not None]
-        position = idx, len(images)
-        found.append(
-            replace(image, shapes=shapes, of_superpixels=has_superpixels, skipped=skipped, position=position)
-        )
+        image = replace(image, shapes=shapes, boxes=boxes, skipped=skipped)
+        found.append(replace(image, of_superpixels=has_superpixels, position=(idx, len(images))))
     return found if any(image.shapes for image in found) else []
 
 
@@ -242,9 +247,12 @@ def _read_coco(
     names = {str(each["id"]): each.get("name", f"class {each['id']}") for each in categories}
     shapes = defaultdict(list)  # The keys are image IDs as strings, because files use both types.
     numbers: dict[Hashable, Any] = {}
+    boxes: dict[Hashable, Any] = {}
     for idx, annotation in enumerate(annotations):
         shape = annotation.get("segmentation")
         numbers[idx] = number = annotation.get("category_id")
+        if isinstance(box := annotation.get("bbox"), list):
+            boxes[idx] = {"bounding_box": dict(zip("xywh", box, strict=False))}
         if isinstance(shape, list):  # VIA writes one polygon without a list around it, and points as []
             polygons = [shape] if shape and not isinstance(shape[0], list) else shape
             shape = [corners for corners in polygons if len(corners) >= 6]
@@ -253,7 +261,8 @@ def _read_coco(
     for image in images:
         name = image["file_name"] if "file_name" in image else image["coco_url"]  # LVIS has only URLs.
         image_path, size = file / name.replace("\\", "/"), (image.get("height"), image.get("width"))
-        yield DrawnImage(file, "COCO file", (image_path,), shapes[str(image["id"])], size, numbers=numbers)
+        own = shapes[str(image["id"])]
+        yield DrawnImage(file, "COCO file", (image_path,), own, size, numbers=numbers, boxes=boxes)
 
 
 def _read_cvat(file: Path, root: ElementTree.Element) -> Iterator[DrawnImage]:
@@ -269,7 +278,7 @@ def _read_cvat(file: Path, root: ElementTree.Element) -> Iterator[DrawnImage]:
         yield DrawnImage(file, "CVAT file", (folder / image.attrib["name"],), objects, size)
 
 
-def _read_yolo(file: Path) -> Iterator[DrawnImage]:
+def _read_yolo(file: Path, *, is_truth: bool) -> Iterator[DrawnImage]:
     """Read YOLO polygons. Each line holds a class, and vertices as fractions of the width and height."""
     lines, rows = read_lines(file), []
     for line in lines:
@@ -287,8 +296,12 @@ def _read_yolo(file: Path) -> Iterator[DrawnImage]:
         log_once(logger, "no polygons", text, file)
     if polygons:
         objects = [((f"class {number:g}", idx), shape) for idx, (number, shape) in enumerate(polygons)]
-        boxes = [Shape(f"class {row[0]:g}") for row in rows if len(row) < 7]
-        yield DrawnImage(file, YOLO, (file,), objects, skipped=boxes)
+        skipped = [Shape(f"class {row[0]:g}") for row in rows if len(row) < 7]
+        boxes: dict[Hashable, Any] = {}
+        for x, y, width, height in (row[1:5] for row in rows if is_truth and len(row) in (5, 6)):
+            corners = _box(x - width / 2, y - height / 2, x + width / 2, y + height / 2)
+            boxes["box", len(boxes)] = corners.ravel().tolist()
+        yield DrawnImage(file, YOLO, (file,), objects, skipped=skipped, boxes=boxes)
 
 
 def _find_pixels(shape: Any, size: Size) -> Pixels | None:

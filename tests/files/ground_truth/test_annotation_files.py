@@ -13,7 +13,9 @@ from pycocotools import mask as coco_mask
 
 from helpers import make_quadrants
 from lib.datasets.base import fingerprint
+from lib.datasets.constraints import read_objects
 from lib.datasets.folder import FolderDataset
+from lib.files.ground_truth.annotation_files import read_annotations
 from lib.files.ground_truth.label_maps import voc_colors
 from lib.files.ground_truth.labels import find_labels, read_labels
 from lib.outputs.annotations import to_coco, to_cvat, to_labelme
@@ -221,6 +223,32 @@ def test_a_damaged_object_costs_no_other(tmp_path, caplog, write):
     rows, columns = np.nonzero(only_labels(tmp_path))
     assert (rows.min(), rows.max(), columns.min(), columns.max(), rows.size) == (10, 39, 10, 39, 900)
     assert str(tmp_path / "a.") in caplog.text
+
+
+@pytest.mark.parametrize(
+    "outline", ["YOLO", None, [], [[1, 2, None, 3, 4, 5]], {"size": [9, 9], "counts": 3}], ids=str
+)
+def test_the_box_of_a_skipped_object_is_void(tmp_path, outline):
+    write_image(tmp_path / "a.jpg")
+    if outline == "YOLO":
+        square, box = (np.ravel(each / np.array([WIDTH, HEIGHT])) for each in (SQUARE, [[45, 35], [30, 10]]))
+        write_text(
+            file := tmp_path / "a.txt", "\n".join(" ".join(map(str, [0, *row])) for row in (box, square))
+        )
+    else:
+        objects = [
+            (outline, [30, 30, 30, 10]),
+            ([np.ravel(SQUARE).tolist()], [0, 0, 50, 50]),
+            (None, [None] * 4),
+        ]
+        annotations = [{"image_id": 1, "segmentation": shape, "bbox": box} for shape, box in objects]
+        content = {"images": [{"id": 1, "file_name": "a.jpg"}], "annotations": annotations}
+        write_text(file := tmp_path / "a.json", content)
+    expected = np.zeros((HEIGHT, WIDTH), int)
+    expected[30:40, 30:60], expected[10:40, 10:40] = -1, 1
+    np.testing.assert_array_equal(only_labels(tmp_path), expected)
+    constraints = read_objects(read_annotations(file), expected.shape, None)  # These would grow into void.
+    np.testing.assert_array_equal(constraints, expected == 1)
 
 
 def test_objects_beyond_the_edge_are_cut_there(tmp_path):
