@@ -36,8 +36,10 @@ _MAX_SCRIBBLE_AREA, _MAX_SCRIBBLE_WIDTH = 0.2, 0.06
 _MIN_EDGE_RATIO = 1.1
 _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin objects also look like scribbles
 # A wide shape is a sample of its surroundings if their mean colors differ by at most this many standard
-# deviations. A lower value misses samples in textures, and a higher one rejects loose outlines of objects.
-_MAX_SAMPLE_CONTRAST = 0.6
+# deviations. The second limit applies to shapes that were evidently placed in a homogeneous area. Lower
+# limits miss samples in textures, and higher ones reject loose outlines of whole objects.
+_MAX_CONTRAST, _MAX_PLACED_CONTRAST = 0.2, 0.5
+_MAX_PLACED_RATIO = 0.85  # of the gradient on such outlines to that nearby, or of their spread to the image's
 _REACH = 7  # pixels from an outline that count as its surroundings
 
 
@@ -174,7 +176,8 @@ def _are_samples(
     (box,) = ndimage.find_objects(np.uint8(is_near | is_outline))  # The gradient takes most of the time.
     planes = np.moveaxis(channels[box], 2, 0)
     gradient = reduce(np.add, (gaussian_gradient_magnitude(each.astype(np.float32), 1) for each in planes))
-    if gradient[is_outline[box]].mean() > _MIN_EDGE_RATIO * gradient[is_near[box]].mean():
+    on_outline, nearby = gradient[is_outline[box]].mean(), gradient[is_near[box]].mean()
+    if on_outline > _MIN_EDGE_RATIO * nearby:
         return False
     if _are_strokes(is_object):
         return True
@@ -182,19 +185,24 @@ def _are_samples(
     if 10 * clear_border(is_object).sum() < is_object.sum():
         return False
     shapes = label(np.where(is_object, labels, VOID), background=VOID)
-    return _resemble_surroundings(shapes, is_background, channels)
+    return _resemble_surroundings(
+        shapes, is_background, channels, avoid_edges=on_outline < _MAX_PLACED_RATIO * nearby
+    )
 
 
-def _resemble_surroundings(shapes: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> bool:
+def _resemble_surroundings(
+    shapes: np.ndarray, is_background: np.ndarray, channels: np.ndarray, *, avoid_edges: bool
+) -> bool:
     """Return True if most of the numbered `shapes` (H, W), by area, look like the background around them."""
     rings = maximum_filter(shapes, 2 * _REACH + 1) * is_background
     numbers = np.unique(rings[rings > 0])
-    is_alike = np.ones(len(numbers), bool)
-    for plane in np.moveaxis(channels.astype(np.float64), 2, 0):
-        with np.errstate(invalid="ignore"):  # SciPy also averages over unused numbers.
-            spread = ndimage.standard_deviation(plane, shapes + rings, numbers)
-        contrast = ndimage.mean(plane, shapes, numbers) - ndimage.mean(plane, rings, numbers)
-        is_alike &= np.abs(contrast) <= _MAX_SAMPLE_CONTRAST * spread
+    planes = np.moveaxis(channels.astype(np.float64), 2, 0)
+    contrasts = [ndimage.mean(each, shapes, numbers) - ndimage.mean(each, rings, numbers) for each in planes]
+    with np.errstate(invalid="ignore"):  # SciPy also averages over unused numbers.
+        spreads = np.array([ndimage.standard_deviation(each, shapes + rings, numbers) for each in planes])
+    is_uniform = spreads.sum(axis=0) < _MAX_PLACED_RATIO * planes.std(axis=(1, 2)).sum()
+    limits = spreads * np.where(is_uniform | avoid_edges, _MAX_PLACED_CONTRAST, _MAX_CONTRAST)
+    is_alike = (np.abs(contrasts) <= limits).all(axis=0)
     return 2 * np.count_nonzero(np.isin(shapes, numbers[is_alike])) > np.count_nonzero(shapes)
 
 
