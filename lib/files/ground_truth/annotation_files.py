@@ -57,7 +57,7 @@ class DrawnImage:
     fields: Mapping[Hashable, Mapping[str, Any]] | None = None  # the attributes of VIA, by identifier
     skipped: Sequence[Shape] = ()  # the points, lines, boxes and unknown shapes in the whole file
     numbers: Mapping[Hashable, Any] | None = None  # the category IDs of COCO, by identifier
-    boxes: Mapping[Hashable, Any] = field(default_factory=dict)  # of COCO and YOLO, as shapes by identifier
+    boxes: Mapping[Hashable, Any] = field(default_factory=dict)  # bounding boxes as shapes, by identifier
     position: tuple[int, int] = 0, 1  # the index of this entry, and the number of entries in its file
 
     def describe(self, key: tuple[str, Hashable]) -> Shape:
@@ -162,7 +162,8 @@ def _keep_usable_shapes(images: list[DrawnImage], text: str, *, is_truth: bool) 
     for idx, image in enumerate(images):
         shapes = [each for each in image.shapes if not (is_truth and each[0][0] == SUPERPIXEL)]
         skipped += [image.describe(key) for key, shape in shapes if not _has_area(shape)]
-        boxes = {key: image.boxes[key] for (_, key), _ in shapes if is_truth and key in image.boxes}
+        boxes = {key: image.boxes.get(key) or _box_of_line(shape) for (_, key), shape in shapes if is_truth}
+        boxes = {key: box for key, box in boxes.items() if box}
         shapes = [(key, shape) for key, shape in shapes if shape is not None]
         image = replace(image, shapes=shapes, boxes=boxes, skipped=skipped)
         found.append(replace(image, of_superpixels=has_superpixels, position=(idx, len(images))))
@@ -175,6 +176,27 @@ def _has_area(shape: Any) -> bool:
         with suppress(Exception):  # A damaged shape is reported when it is rasterized.
             return _find_pixels(shape, (1, 1)) is not None
     return shape is not None
+
+
+def _box_of_line(shape: Any) -> list | None:
+    """Return the bounding box of a polyline, which may trace an object. A straight line only measures one."""
+    with suppress(KeyError, TypeError, ValueError):  # The line is damaged.
+        match shape:
+            case {"shape_type": "linestrip"}:  # labelme
+                points = shape["points"]
+            case {"geometryType": "line"}:  # Supervisely
+                points = shape["points"]["exterior"]
+            case {"line": {"path": path}}:  # V7
+                points = [(point["x"], point["y"]) for point in path]
+            case {"name": "polyline"}:  # VIA
+                points = list(zip(shape["all_points_x"], shape["all_points_y"], strict=True))
+            case {"tag": "polyline", "points": str(text)}:  # CVAT
+                points = [point.split(",") for point in text.split(";")]
+            case _:
+                return None
+        if len(vertices := np.array(points, float)) > 2:
+            return [_box(*vertices.min(axis=0), *vertices.max(axis=0)).ravel().tolist()]
+    return None
 
 
 def _read_json(file: Path, content: Any) -> Iterator[DrawnImage]:

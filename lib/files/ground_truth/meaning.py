@@ -3,7 +3,7 @@
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -55,6 +55,8 @@ NO_FIELD = "none"  # As `class_field`, it gives all shapes one class.
 
 _N_SAMPLED = 12  # images whose files show the void and the frames of a dataset, so that it opens quickly
 _N_SEARCHED = 200  # images in which `ignore_label` is searched before a warning
+
+_INVERTED = "the background of %s is many islands in one object; is the mask inverted?"
 
 
 @dataclass
@@ -142,7 +144,10 @@ def decide(
     decision, notes = Decision(ignore_label), []
     if read_image or ignore_label:
         notes += _choose_fields(decision, labels, class_field, is_strict=read_image is not None)
-    for image in list(labels)[:: math.ceil(len(labels) / _N_SAMPLED)]:
+    sampled = list(labels)[:: math.ceil(len(labels) / _N_SAMPLED)]
+    if read_image and label_maps is None:
+        _reject_inverted(decision, {image: labels[image][0] for image in sampled})
+    for image in sampled:
         with suppress(InputError):  # The error is reported when the image is used.
             notes += _examine(decision, labels[image][0], image)
     if ignore_label is not None and not read_image:
@@ -280,12 +285,25 @@ def _has_voc_labels(stored: StoredLabels) -> bool:
     return bool(((labels > 0) & (labels < MAX_CLASSES)).any()) and VOC_VOID - 1 not in labels
 
 
+def _seems_inverted(decision: Decision, labels: np.ndarray) -> bool:
+    return decision.ignore_label not in (BACKGROUND, labels.max()) and looks_inverted(labels)
+
+
 def _warn_if_inverted(decision: Decision, label: Label, labels: np.ndarray) -> None:
-    if decision.ignore_label not in (BACKGROUND, labels.max()) and looks_inverted(labels):
-        text = (
-            "the background of %s is many islands in one object; is the mask inverted? Store objects above 0"
-        )
-        log_once(logger, "inverted mask", text, label.file)
+    if _seems_inverted(decision, labels):
+        log_once(logger, "inverted mask", f"{_INVERTED} Store objects above 0", label.file)
+
+
+def _reject_inverted(decision: Decision, labels: Mapping[Path, Label]) -> None:
+    """Raise an InputError if most masks seem inverted, because their background would be counted."""
+    inverted = []
+    for image, label in labels.items():
+        if isinstance(label, LabelMapFile):
+            stored = label.read(read_image_shape(image), image)
+            inverted += [label.file] if _seems_inverted(decision, stored.labels) else []
+    if 2 * len(inverted) > len(labels):
+        advice = "Store objects above 0, or set `label_maps` classes for a net-like object"
+        raise InputError(f"{_INVERTED % inverted[0]} {advice}")
 
 
 def _read_legend(

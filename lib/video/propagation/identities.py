@@ -101,6 +101,11 @@ class Objects:
         if annotation.colors and 0 in map(matches.get, annotation.objects):
             logger.warning("%s does not store its background as 0, so it is read as an RGB map", file)
             annotation.has_values = False
+        elif changes and annotation.colors:
+            raise InputError(
+                f"{file} has the colors of known objects at other values ({changes}); save it as RGB if its "
+                "colors identify the objects, or without its palette if its values do"
+            )
         elif changes:
             logger.warning("%s keeps its values; if its colors identify the objects, save it as RGB", file)
         self._add_map(annotation)

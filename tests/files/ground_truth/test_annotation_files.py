@@ -251,6 +251,20 @@ def test_the_box_of_a_skipped_object_is_void(tmp_path, outline):
     np.testing.assert_array_equal(constraints, expected == 1)
 
 
+@pytest.mark.parametrize("tool", ["labelme", "CVAT"])
+def test_the_box_of_an_object_that_a_polyline_traces_is_void(tmp_path, tool):
+    write_image(tmp_path / "a.jpg")
+    if tool == "labelme":
+        line = {"shape_type": "linestrip", "points": [[30, 30], [60, 30], [50, 40]]}
+        write_labelme(tmp_path / "a.json", [{"label": "a", "points": SQUARE}, {"label": "b", **line}])
+    else:
+        shapes = '<polygon points="10,10;40,10;40,40;10,40"/><polyline points="30,30;60,30;50,40"/>'
+        write_cvat(tmp_path / "a.xml", shapes)
+    expected = np.zeros((HEIGHT, WIDTH), int)
+    expected[30:40, 30:60], expected[10:40, 10:40] = -1, 1
+    np.testing.assert_array_equal(only_labels(tmp_path), expected)
+
+
 def test_objects_beyond_the_edge_are_cut_there(tmp_path):
     write_image(tmp_path / "a.jpg")
     write_text(tmp_path / "a.txt", "0 0.5 -0.02 1.004 -0.02 1.004 0.5 0.5 0.5")

@@ -272,6 +272,14 @@ def test_the_log_asks_whether_a_mask_is_inverted(caplog, is_inverted):
     assert ("is the mask inverted?" in caplog.text) == is_inverted
 
 
+def test_the_classifier_rejects_an_inverted_mask_unless_its_values_are_stated():
+    save("a.jpg")
+    save("a.png", 255 * (SQUARES == 0))
+    with pytest.raises(InputError, match="is the mask inverted.*`label_maps` classes"):
+        interpret()
+    assert interpret(label_maps="classes")[0] == ["background", "class 255"]
+
+
 def save_yolo():
     save("data/images/train/x/y/a.jpg")
     save("data/labels/train/x/y/a.txt", yolo_line(1, 2) + yolo_line(2, 10))
