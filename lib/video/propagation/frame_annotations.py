@@ -1,6 +1,5 @@
 """What an annotation of a frame states about its objects: their values, colors and names."""
 
-import logging
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
@@ -14,8 +13,7 @@ from lib.files.ground_truth.class_fields import find_class_fields
 from lib.files.ground_truth.label_maps import LabelMapFile, color_key, find_medians, read_colors
 from lib.files.ground_truth.meaning import Decision, Label
 from lib.files.ground_truth.stored_labels import Key, Shape, StoredLabels
-
-logger = logging.getLogger(__name__)
+from lib.runtime.errors import InputError
 
 WHITE = 255
 
@@ -97,6 +95,8 @@ def _find_joining_groups(annotations: Sequence[Annotation], *, partial: bool) ->
         if others and all(len(groups - others) <= 1 for groups in frames.values()):
             joining |= {(name, group) for groups in frames.values() for group in groups - others}
     if not partial and (single := joining - with_parts):
-        text = "the shapes named %s with and without a group share a label; if they differ, give each a group"
-        logger.warning(text, min(name for name, _ in single))
+        raise InputError(
+            f"the shapes named {min(name for name, _ in single)!r} have a group_id in only some frames; give "
+            "each object the same group_id in all frames"
+        )
     return joining & with_parts if partial else joining  # In a partial mask, a group may add an object.

@@ -9,7 +9,7 @@ are numbered in the order of the frames, so an object that is added in a later f
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain, count
 from pathlib import Path
 from textwrap import shorten
@@ -45,20 +45,19 @@ class Objects:
         self._by_name: dict[str, int] = {}
         self._by_color: dict[Key, int] = {}
 
-    def add_named(self, annotation: Annotation, names: Mapping[int, str], merged: Collection[str]) -> None:
-        """Add objects by their names. Equal names in one file are separate objects, unless `merged`."""
+    def add_named(self, annotation: Annotation, names: Mapping[int, str]) -> None:
+        """Add objects by their names. Equal names in one file are separate objects."""
         self.mode = self.mode or "P"
         self._add(0, 0)
         labels, counts = self.labels.setdefault(annotation, {}), Counter[str]()
         for value, name in names.items():
             counts[name] += 1
-            # A merged object still takes a number, so that a second annotation shifts no other label.
             own = name if counts[name] == 1 else f"{name}, shape {counts[name]}"
             if own not in self._by_name:
                 label = self._by_name[own] = labels.get(value) or self._find_free_label()
                 self.names[label] = own
                 self._add(label, _default_color(label))
-            labels[value] = self._by_name[name if name in merged else own]
+            labels[value] = self._by_name[own]
 
     def add_maps(self, annotations: Sequence[Annotation]) -> None:
         """Add label maps of whole frames. Those that may need a translation wait for the others' objects."""
@@ -159,7 +158,7 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
     """Give each object one label in all `annotations`, which are sorted by frame.
 
     The labels follow from the original annotations alone, as in the first run, so that those of a corrected
-    output still fit. A warning names the objects that cannot be told apart.
+    output still fit. Raises `InputError` if objects cannot be told apart.
     """
     parts = _find_parts(annotations, partial=partial)
     named = [each for each in annotations if not each.is_map or each.series in parts]
@@ -175,19 +174,12 @@ def identify_objects(annotations: Sequence[Annotation], *, reserved: int, partia
         originals = first  # It keeps its values, as it did before other objects were added.
 
     names = name_objects(named, partial=partial)
-    n_files = Counter(name for own in names.values() for name in set(own.values()))
-    repeated = {name for own in names.values() for name, n in Counter(own.values()).items() if n > 1}
-    merged = {name for name in repeated if n_files[name] > 1}
+    _reject_repeated_names(names)
     objects = Objects(reserved)
     objects.add_maps(originals)
     for annotation in named:
-        objects.add_named(annotation, names[annotation], merged)
+        objects.add_named(annotation, names[annotation])
     objects.add_maps([each for each in maps if each not in originals])
-
-    if merged:
-        text = "objects with one name or class cannot be told apart between frames, and share a label: %s; %s"
-        advice = "give each its own name, or a group_id in labelme"
-        logger.warning(text, shorten(", ".join(sorted(merged)), MAX_LINE), advice)
     _reject_equal_values(maps, objects)
     return objects
 
@@ -246,6 +238,19 @@ def _find_subjects(annotations: Sequence[Annotation]) -> dict[Annotation, frozen
     if not all(each.is_like_output and each.is_binary for each in annotations):
         words = {each: own for each, own in words.items() if not each.is_like_output}
     return {each: own - common for each, own in words.items() if own - common}
+
+
+def _reject_repeated_names(names: Mapping[Annotation, Mapping[int, str]]) -> None:
+    """Raise if several objects of a frame have one name, and another file does not say which one it shows."""
+    n_files = Counter(name for own in names.values() for name in set(own.values()))
+    in_frames = Counter((each.frame_idx, name) for each, own in names.items() for name in own.values())
+    for (idx, name), n_objects in in_frames.items():
+        if n_objects > 1 and n_files[name] > 1:
+            raise InputError(
+                f"frame {idx} has {n_objects} objects named {name!r}, which cannot be matched with those of "
+                "the other annotations; give each its own name, or in labelme its own group_id; if they "
+                "should share a label, give them one group_id, or give label maps of the classes instead"
+            )
 
 
 def _reject_equal_values(maps: Sequence[Annotation], objects: Objects) -> None:

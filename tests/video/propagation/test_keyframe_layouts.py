@@ -79,6 +79,9 @@ OVERLAP, VIDEOS = "overlaps .* `corrections` without a folder", "may hold two vi
 
 # Each row has the arguments, the files, and a part of the error. A shell expands the patterns without quotes.
 AMBIGUOUS = [
+    ("clip.mp4 --labels drawn", ROUGH | {"drawn/00003.json": shapes({C: 2})}, "group_id in only some frames"),
+    ("clip.mp4 --labels drawn", ROUGH | {"drawn/00003.json": shapes({B: None, C: None})}, "2 objects named"),
+    ("clip.mp4 --labels drawn more", ROUGH | {"more/00000.json": shapes({C: None})}, "2 objects named"),
     ("clip.mp4 --labels drawn new", ROUGH | {"new/00000.png": indexed({TRIMMED: 1})}, OVERLAP),
     ("clip.mp4 --labels drawn", ROUGH | {"drawn/00000.png": indexed({CORE: 1})}, OVERLAP),
     ("clip.mp4 --labels drawn", {"drawn/00000_a.png": white(A), "drawn/00000_fix.png": white(CORE)}, OVERLAP),
@@ -232,10 +235,10 @@ LAYOUTS = [
     ),
     # A group may join the parts of an object, or add another one.
     (
-        "clip.mp4 --labels drawn",
+        "clip.mp4 --labels drawn --partial_masks",
         ROUGH | {"drawn/00003.json": shapes({C: 2})},
-        [[1, 1, 0, 0], [0, 0, 0, 1]],
-        "share a label",
+        [[1, 1, 0, 0], [0, 0, 0, 2]],
+        None,
     ),
 ]
 

@@ -79,7 +79,7 @@ def test_a_correction_and_a_new_object_change_no_label(name, editor, objects, co
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_second_annotation_changes_no_label(name, caplog):
+def test_a_second_annotation_changes_no_label(name):
     FORMATS[name](1, only(1, 2))
     first = labels_in(read()[1])
     FORMATS[name](4, MASK)
@@ -87,7 +87,6 @@ def test_a_second_annotation_changes_no_label(name, caplog):
     assert labels_in(found[1]) == first
     assert labels_in(found[4])[:2] == first[:2]
     assert labels_in(found[4])[2] not in first
-    assert "share a label" not in warnings_in(caplog)
 
 
 @pytest.mark.parametrize("name", ["labelme", "COCO", "folder per object", "file per object", "CVAT masks"])
@@ -268,15 +267,15 @@ def test_no_object_gets_the_ignored_label():
     assert labels_in(read(ignore_label=2)[1]) == [1, 3, 4, 0]
 
 
-def test_objects_with_one_name_cause_a_warning_and_shift_no_other_label(caplog):
+def test_objects_with_one_name_are_rejected_if_a_second_frame_has_that_name(caplog):
     def describe(label):
         return {"label": "cat" if label == 3 else "dog"}
 
     write_labelme(0, MASK, describe)
     assert (labels_in(read()[0]), warnings_in(caplog)) == ([1, 2, 3, 0], "")
     write_labelme(4, MASK, describe)
-    assert labels_in(read()[4]) == [1, 1, 3, 0]
-    assert "share a label: dog;" in warnings_in(caplog)
+    with pytest.raises(InputError, match=r"frame 0 has 2 objects named 'dog'.*group_id"):
+        read()
 
 
 def test_white_masks_with_different_names_are_rejected():
