@@ -28,6 +28,9 @@ _MIN_CONTRAST = 1.3
 # A new object lasts for this many frames, in which its area adds up to that of this many average regions.
 _MIN_FRAMES, _MIN_VOLUME = 6, 15
 _FULL_TRAVEL = 3  # widths; a new object that travels less is rated lower, because trees and spectators sway
+# An object that enters shortly before the end of a shot, or leaves shortly after its start, cannot travel
+# far. Its path is extrapolated to this many frames.
+_TRAVEL_FRAMES = 75
 _N_SMOOTHED = 7  # frames over which the velocity of a new object is smoothed
 
 
@@ -138,6 +141,8 @@ def _rate_new_track(
     velocities = (np.diff(centers, axis=0) / durations[:-1, None]).repeat(durations[:-1], axis=0)
     # The median removes the jumps of the center when pieces appear or vanish.
     path = median_filter(velocities, (_N_SMOOTHED, 1)).cumsum(axis=0)
+    if (0 in track) != (len(frames) - 1 in track):
+        path *= max(1, _TRAVEL_FRAMES / durations.sum())
     width = math.sqrt(np.mean(list(areas.values())))
     travel = min(1, math.hypot(*np.ptp(path, axis=0)) / (_FULL_TRAVEL * width))
     evidence = {}

@@ -25,6 +25,7 @@ _MAX_CONFLICT = 4  # A wider gap makes a frame count as more frames, but at most
 # Pieces of one volume are two objects after this many frames of conflict. The limit grows with this power of
 # the ratio of their volumes, so that brief fragments stay with their object.
 _CONFLICT_LIMIT, _VOLUME_EXPONENT = 2, 0.75
+_MAX_UNTIED_CONFLICT = 4  # The limit ends here for pieces that share only the label of a track.
 
 Pairs = defaultdict[tuple[int, int], float]  # a sum for two pieces, the lower number first
 
@@ -122,12 +123,15 @@ def _compare_pieces(
     gaps = cdist(centers, centers) - np.add.outer(np.sqrt(sizes), np.sqrt(sizes)) / 2
     gaps = np.minimum.reduceat(np.minimum.reduceat(gaps, starts, axis=0), starts, axis=1)
     areas, known = np.add.reduceat(sizes, starts), np.maximum.reduceat(labels[regions], starts)
+    # A fragment is near only the closest larger piece, because it would otherwise join two objects.
+    closest = np.where(areas > areas[:, None], gaps, np.inf).min(axis=1)
     for one, other in combinations(range(len(numbers)), 2):
         smaller, larger = sorted([areas[one], areas[other]])
+        is_closest = gaps[one, other] <= closest[one if areas[one] == smaller else other]
         gap = gaps[one, other] / (_MIN_GAP * larger / math.sqrt(smaller))
         are_known_apart = known[one] != known[other] and known[one] > 0 and known[other] > 0
         conflict = min(gap, _MAX_CONFLICT) if gap > 1 else are_known_apart
-        yield (numbers[one], numbers[other]), gap <= 1, conflict * math.sqrt(smaller / larger)
+        yield (numbers[one], numbers[other]), gap <= 1 and is_closest, conflict * math.sqrt(smaller / larger)
 
 
 def _join_pieces(volumes: np.ndarray, ties: Pairs, conflicts: Pairs) -> DisjointSet:
@@ -138,7 +142,8 @@ def _join_pieces(volumes: np.ndarray, ties: Pairs, conflicts: Pairs) -> Disjoint
     for pair in sorted(ties, key=ties.__getitem__, reverse=True):
         one, other = objects[pair[0]], objects[pair[1]]
         smaller, larger = sorted([volumes[one], volumes[other]])
-        if one != other and rivals[one][other] < _CONFLICT_LIMIT * (larger / smaller) ** _VOLUME_EXPONENT:
+        limit = _CONFLICT_LIMIT * (larger / smaller) ** _VOLUME_EXPONENT
+        if one != other and rivals[one][other] < (limit if ties[pair] else min(limit, _MAX_UNTIED_CONFLICT)):
             objects.merge(one, other)
             kept, absorbed = (one, other) if objects[one] == one else (other, one)
             volumes[kept] = smaller + larger

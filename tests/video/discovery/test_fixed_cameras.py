@@ -1,13 +1,14 @@
 """The background image of a fixed camera completes the moving objects, and gives each one its own label."""
 
 import tracemalloc
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from scipy.ndimage import gaussian_filter, map_coordinates
 
 from lib.runtime.errors import InputError
-from lib.video.discovery import objects
+from lib.video.discovery import grouping, objects
 from lib.video.discovery.background import estimate_background
 from lib.video.discovery.ratings import MovingObject
 from lib.video.propagation.masks import measure_labels
@@ -68,6 +69,32 @@ def test_each_object_gets_one_whole_label_whatever_the_search_has_found(passing,
     graph, truth = passing
     found = complete(graph, FAULTY_SEARCHES[fault](truth), monkeypatch)
     assert found.max() == count_found(found, truth, min_iou=0.8) == 2
+
+
+@pytest.fixture(scope="module")
+def latecomer():
+    """A large disk that moves throughout, and a small one that steps out slowly in the last frames."""
+    frames, truth = move_disks([[(48, 30 + t) for t in range(28)]], radius=24)
+    late, is_late = move_disks([[(48, 125 + t) for t in range(7)]], radius=12)
+    frames[-7:][is_late > 0], truth[-7:][is_late > 0] = late[is_late > 0], 2
+    return VideoGraph(SEGMENTER, add_noise(frames)), truth
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n_tracked", [1, 2])
+def test_an_object_that_enters_late_gets_its_own_label(latecomer, n_tracked, monkeypatch):
+    graph, truth = latecomer
+    found = complete(graph, (truth > 0) & (truth <= n_tracked), monkeypatch)
+    assert found.max() == count_found(found, truth) == 2
+
+
+def test_a_fragment_is_near_only_one_of_two_objects():
+    frame = SimpleNamespace(
+        centers=np.array([[40, 40], [40, 110], [47, 110]]),
+        graph=SimpleNamespace(sizes=np.array([600, 120, 1])),
+    )
+    compared = grouping._compare_pieces(frame, np.array([1, 2, 3]), np.array([1, 0, 0]))
+    assert [pair for pair, is_near, _ in compared if is_near] == [(2, 3)]
 
 
 @pytest.mark.parametrize("is_tracked", [False, True])
