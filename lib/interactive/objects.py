@@ -83,7 +83,8 @@ class EditedLabels(NamedTuple):
             labels[before & ~mask] = 0
         else:
             is_taken = flood(mask & (labels == owner), point) if owner else False
-            labels[(mask & (labels == 0)) | is_taken] = label
+            # Adjacent regions may have pieces that the mask or another object keeps apart from the click.
+            labels[flood((mask & (labels == 0)) | is_taken, point)] = label
         return result
 
     def paint(self, mask: np.ndarray, label: int) -> "EditedLabels":

@@ -16,8 +16,6 @@ from lib.interactive.cues import Click
 from lib.interactive.regions import ClickRegions
 from lib.pipeline.regions.connectivity import OUTSIDE
 
-# With flow, a click reaches across an occlusion of this width. Wider ones would join objects that move alike.
-_MAX_OCCLUSION = 0.15
 # A detail is a component that is smaller than a region: within this radius of the click, less than 15 % of
 # the pixels have its color, up to an RGB distance of 70.
 _DETAIL_RADIUS, _DETAIL_FRACTION, _DETAIL_TOLERANCE = 0.0132, 0.15, 70.0
@@ -29,6 +27,7 @@ _MIN_OBJECT_AREA, _MIN_OUTLINE_STRENGTH = 0.002, 0.01
 # does not separate the two. On training images of DAVIS and BSDS500, a higher limit admits more backgrounds
 # than close-ups. Missing a close-up is also the smaller harm, because a second click selects it.
 _MAX_BORDER_FRACTION = 0.1
+_MIN_CHANGEABLE = 1 / 2  # fraction of a region; a click does not spread through one that changes less
 _FRAGMENT_PIXELS = 64  # A smaller component is a fragment.
 
 
@@ -39,13 +38,15 @@ def apply_click(
     initial: np.ndarray,
     clicks: Sequence[Click],
     logits: np.ndarray,
+    max_gap: float = 0,
 ) -> np.ndarray:
     """Return the mask (H, W) after the last of some clicks, given the logits (R,) of the network.
 
-    `before` (H, W) is the mask before that click, and `initial` (R,) the coverage of the first mask.
+    `before` (H, W) is the mask before that click, and `initial` (R,) the coverage of the first mask. See
+    `change_regions` for `max_gap`.
     """
     click = clicks[-1]
-    mask = change_regions(regions, before, click, logits)
+    mask = change_regions(regions, before, click, logits, max_gap)
     is_detail = _find_detail(regions, image_rgb, click.point)[1] < _DETAIL_FRACTION
     if is_detail and (before.any() or not _is_object(regions, mask)):
         mask = before
@@ -57,20 +58,27 @@ def apply_click(
     return mask
 
 
-def change_regions(regions: ClickRegions, mask: np.ndarray, click: Click, logits: np.ndarray) -> np.ndarray:
+def change_regions(
+    regions: ClickRegions, mask: np.ndarray, click: Click, logits: np.ndarray, max_gap: float = 0
+) -> np.ndarray:
     """Return the mask (H, W) in which the regions follow the logits (R,), in the direction of a click.
 
-    Only regions that are connected to the click change, so it cannot undo distant work.
+    Only regions that are connected to the click change, so it neither undoes distant work nor takes another
+    object. The connection may cross unchanged regions of a total width of `max_gap`.
     """
     coverage = regions.coverage(mask)
     changeable = 1 - coverage if click.is_positive else coverage
     is_changed = (changeable > 0) & ((logits > 0) == click.is_positive)
     if is_changed.any():
         clicked = regions.leaves[click.point]
-        is_gap = ~is_changed
+        # A given mask cuts through regions. Their thin remainders would carry a click along its outline.
+        is_remainder = changeable < _MIN_CHANGEABLE
+        is_gap = ~is_changed | is_remainder
         is_gap[clicked] = False
-        limit = _MAX_OCCLUSION if click.is_positive and regions.embedding_kind == "motion" else 0
-        is_changed &= np.isfinite(regions.measure_gaps(clicked, is_gap, limit))
+        is_reached = np.isfinite(regions.measure_gaps(clicked, is_gap, max_gap))
+        is_adjacent = np.zeros_like(is_reached)
+        is_adjacent[regions.edges[:, is_reached[regions.edges].any(axis=0)]] = True
+        is_changed &= is_reached | (is_adjacent & is_remainder)
     if not is_changed.any():
         return mask.copy()
     changed = regions.to_pixels(is_changed)

@@ -105,16 +105,27 @@ def test_other_weights_apply_to_their_selector_alone(regions, tmp_path):
             regions.selector(weights=wrong)
 
 
-@pytest.mark.parametrize(("kind", "reached"), [(None, [0]), ("learned", [0]), ("motion", [0, 2])])
-def test_only_flow_carries_a_click_across_a_narrow_gap(segmenter, kind, reached):
+@pytest.mark.parametrize(("options", "reached"), [({}, [0]), ({"max_gap": 0.15}, [0, 2])])
+def test_a_click_crosses_a_narrow_gap_only_on_request(segmenter, options, reached):
     stripes = np.digitize(np.indices(LABELS.shape)[1], [40, 48, 80, 120])
     graph = segmenter(IMAGE, 40, within=stripes).graph
-    described = describing.describe_regions(graph, IMAGE)._replace(embedding_kind=kind)
+    described = describing.describe_regions(graph, IMAGE)._replace(embedding_kind="motion")
     logits = described.coverage(stripes % 2 == 0) - 1 / 2
-    mask = change_regions(described, stripes < 0, Click((5, 5), True), logits)
+    mask = change_regions(described, stripes < 0, Click((5, 5), True), logits, **options)
     np.testing.assert_array_equal(mask, np.isin(stripes, reached))
     mask = change_regions(described, stripes >= 0, Click((5, 5), False), -logits)
     np.testing.assert_array_equal(mask, stripes > 0)
+
+
+def test_a_click_does_not_travel_along_the_outline_of_a_mask(segmenter):
+    """The mask lacks both ends of a bar, and the top row of pixels between them."""
+    rows, cols = np.indices(LABELS.shape)
+    is_bar = (rows >= 40) & (rows < 56)
+    described = describing.describe_regions(segmenter(IMAGE, 40, within=is_bar).graph, IMAGE)
+    before = is_bar & (rows > 40) & (abs(cols - 80) < 55)
+    mask = change_regions(described, before, Click((48, 10), True), described.coverage(is_bar) - 1 / 2)
+    assert mask[44:52, :25].all()
+    np.testing.assert_array_equal(mask[:, 80:], before[:, 80:])
 
 
 def test_a_mask_with_many_components(segmenter):

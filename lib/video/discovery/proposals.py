@@ -7,7 +7,9 @@ from typing import NamedTuple
 import numpy as np
 from scipy.ndimage import distance_transform_edt
 
-from lib.interactive.selector import ClickedImage, create_selector
+from lib.interactive.cues import Click
+from lib.interactive.rules import apply_click
+from lib.interactive.selector import ClickedImage
 from lib.runtime.threads import Mapper
 from lib.video.regions import FrameRegions, StageProgress
 
@@ -16,6 +18,9 @@ from lib.video.regions import FrameRegions, StageProgress
 _MAX_POOR_PROPOSALS, _MIN_GOOD_QUALITY = 8, 0.5
 _MIN_MOTION = 0.4  # Only regions that move with this probability are clicked.
 _MIN_DEPTH = 1.5  # pixels from a click to the edge of its moving area; thinner areas are noise of the flow
+# Unlike a user's click, a proposal reaches across an occlusion of this width, as a fraction of the side of
+# the frame. Wider ones would join objects that move alike.
+_MAX_OCCLUSION = 0.15
 _MIN_SEED_SCORE = 0.25  # the quality of a proposal times its agreement; each seed can cost a propagation
 _AREA_EXPONENT = 0.2  # Among similar proposals, a whole object comes before its parts.
 
@@ -32,13 +37,16 @@ def propose_objects(frame_idx: int, frame: FrameRegions, motion: np.ndarray) -> 
     """Click into the middle of each moving area. The click network adds the still parts of its object."""
     graph = frame.unpack_graph()
     image, leaves, is_left = ClickedImage(graph, frame.small_rgb), graph.leaves, motion > _MIN_MOTION
-    n_poor = 0
+    blank, n_poor = np.zeros(leaves.shape, bool), 0
     while n_poor < _MAX_POOR_PROPOSALS:
         depths = distance_transform_edt(np.pad(is_left[leaves], 1))[1:-1, 1:-1] * motion[leaves] ** 2
         if depths.max() < _MIN_DEPTH:
             return
         point = np.unravel_index(depths.argmax(), depths.shape)
-        selected = create_selector(image).add(point)
+        clicks, regions = [Click((int(point[0]), int(point[1])), True)], image.regions
+        logits = image.score_regions(clicks, blank, blank)
+        max_gap = _MAX_OCCLUSION if regions.embedding_kind == "motion" else 0
+        selected = apply_click(regions, frame.small_rgb, blank, np.zeros(len(frame)), clicks, logits, max_gap)
         mask = np.bincount(leaves[selected], minlength=len(frame)) > graph.sizes / 2
         mask[leaves[point]] = True
         is_left &= ~mask
