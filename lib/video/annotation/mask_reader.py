@@ -1,22 +1,18 @@
 """Read saved masks with their labels, also after another program has edited or converted them."""
 
-import logging
 from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
 from PIL import Image
-from scipy import ndimage
 
 from lib.files.ground_truth.label_maps import VOC_VOID, voc_colors
 from lib.files.reading import named_errors
 from lib.runtime.errors import InputError, size_text
+from lib.video.annotation.soft_edges import harden_edges
 from lib.video.annotation.state import MAX_LABEL
 
-logger = logging.getLogger(__name__)
-
 _RGB = np.array([2**16, 2**8, 1], np.int32)  # It turns a color into one number.
-_MIN_WIDTH = 3  # pixels; a new color that is thinner everywhere is the soft edge of a brush
 
 
 def to_colors(image: Image.Image) -> np.ndarray:
@@ -97,16 +93,10 @@ class MaskReader:
             table = np.full(max(*self.colors, saved.max()) + 1, -1)
             table[[*self.colors]] = [*self.colors.values()]
             mask = np.where(table[saved] == colors, saved, mask)
-        is_new = (mask < 0) & ~np.isin(colors, [*self.colors.values()])
-        highest, lowest = (f(colors, _MIN_WIDTH) for f in (ndimage.maximum_filter, ndimage.minimum_filter))
-        is_soft = is_new & ~np.isin(colors, colors[is_new & (highest == lowest)]) & (len(self.colors) > 1)
+        colors = harden_edges(colors, is_new=(mask < 0) & ~np.isin(colors, [*self.colors.values()]))
         palette = {color: label for label, color in enumerate((voc_colors()[:VOC_VOID] @ _RGB).tolist())}
-        for color in np.unique(colors[(mask < 0) & ~is_soft]).tolist():
+        for color in np.unique(colors[mask < 0]).tolist():
             mask[(mask < 0) & (colors == color)] = self._find_label(color, palette)
-        if is_soft.any():
-            text = "%s: %d pixels in thin lines of new colors get the label of the nearest pixel"
-            logger.warning(text, image.filename, is_soft.sum())  # type: ignore[attr-defined]
-            mask = mask[*ndimage.distance_transform_edt(is_soft, return_distances=False, return_indices=True)]
         return mask
 
     def _find_label(self, color: int, palette: Mapping[int, int]) -> int:
