@@ -18,9 +18,12 @@ from lib.runtime.errors import InputError, count_text
 from lib.runtime.notices import RESULT, hides_progress
 from lib.runtime.signals import preparing_run
 from lib.segmenter import Segmenter
-from lib.video.annotation.mask_folder import MaskFolder
+from lib.video.annotation.corrections import propagate_edits
+from lib.video.annotation.mask_folder import MaskFolder, choose_format
 from lib.video.annotation.source import VideoSource
+from lib.video.annotation.storage import identify_saved, read_state
 from lib.video.annotation.video_annotation import VideoAnnotation
+from lib.video.annotation.video_record import EDITS
 from lib.video.discovery.motion import check_motion_channels
 from lib.video.linking import show_progress
 from lib.video.propagation.keyframe_files import read_keyframes, reject_missing_frames
@@ -105,8 +108,42 @@ def propagate_masks(
         results = graph.iter_masks(masks, VOID, partial=partial, corrected=corrected, guessed=guessed)
         watched = show_progress("propagating", results, len(clip))
         folder.write(watched, keyframes, options=dict(options, first=first, last=last))
-    counts = f"{count_text(len(clip), 'frame')}, {len(masks)} of them annotated"
-    logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, out_dir / "masks", folder.overlay)
+    _log_result(path, folder, f"{len(masks)} of them annotated")
+    return folder.masks
+
+
+def is_saved_annotation(source: str) -> bool:
+    """Return True for the file in which `VideoAnnotation.save` or the web demo has stored its edits."""
+    return Path(source).name == EDITS and identify_saved(Path(source).parent) is not None
+
+
+def propagate_annotation(
+    segmenter: Segmenter,
+    path: Path,
+    edits: Path,
+    out_dir: Path,
+    *,
+    propagation_weights: Path | None = None,
+    first: int = 0,
+    last: int | None = None,
+    overwrite: bool = False,
+    **options: Any,
+) -> list[Path]:
+    """Write the outputs of `propagate_masks` for saved `edits`, which are all propagated again."""
+    with own_folder(out_dir):
+        with preparing_run():
+            video = _open_video(segmenter, path, first=first, last=last, **options)
+            clip = select_frames(video, first, last)
+            source = VideoSource(segmenter, clip, load_propagator(propagation_weights), **options)
+            state = read_state(edits.parent, clip, video)
+            folder = MaskFolder(out_dir, clip, [edits], whole=video, overwrite=overwrite)
+        state = propagate_edits(state.outdate(), source, show_progress)
+        results = zip(clip.read(), map(state.labels, range(len(clip))), strict=True)
+        watched = show_progress("writing the masks", results, len(clip))
+        folder.write(
+            watched, choose_format(state.highest_label), options=dict(options, first=first, last=last)
+        )
+    _log_result(path, folder, f"{len(state.keyframes)} of them annotated")
     return folder.masks
 
 
@@ -135,9 +172,13 @@ def write_moving_objects(
 
         n_objects = len(annotation.add_moving_objects(max_objects, progress=show))
         annotation.save(out_dir, overwrite=overwrite, progress=show)
-    counts = f"{count_text(len(annotation), 'frame')}, {count_text(n_objects, 'moving object')}"
-    logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, out_dir / "masks", folder.overlay)
+    _log_result(path, folder, count_text(n_objects, "moving object"))
     return folder.masks
+
+
+def _log_result(path: Path, folder: MaskFolder, details: str) -> None:
+    counts, masks = f"{count_text(len(folder.video), 'frame')}, {details}", folder.folder / "masks"
+    logger.log(RESULT, "%s: %s, masks in %s, overlay in %s", path, counts, masks, folder.overlay)
 
 
 def _open_video(segmenter: Segmenter, path: Path, **options: Any) -> Video:

@@ -7,6 +7,7 @@ cannot change the layer of another object. Layers may overlap, and hold a rank f
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -83,7 +84,10 @@ class VideoObject:
 
     def outdate(self) -> Self:
         """Return the object as if it had never been propagated."""
-        return replace(self, parts=tuple(part.outdate() for part in self.parts), is_propagated=False)
+        edits = tuple(replace(edit, tracks={}) for edit in self.edits)
+        return replace(
+            self, parts=tuple(part.outdate() for part in self.parts), edits=edits, is_propagated=False
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,6 +124,15 @@ class State:
             labels[pixels[is_above]], highest[pixels[is_above]] = label, own_heights[is_above]
         return labels.reshape(self.shape[1:])
 
+    @cached_property
+    def shown_objects(self) -> set[int]:
+        """The labels that have a pixel in some frame. The other objects are erased or hidden."""
+        shown = set[int]()
+        for idx in range(self.shape[0]):
+            if any(each.layer[idx].area for label, each in self.objects.items() if label not in shown):
+                shown.update(np.flatnonzero(np.bincount(self.labels(idx).ravel())).tolist())
+        return shown - {0}
+
     def find_guessed(self, idx: int) -> np.ndarray:
         """Return the pixels (H, W) of a frame whose labels the user has not stated."""
         is_given, is_background = np.zeros(self.shape[1:], bool), np.ones(self.shape[1:], bool)
@@ -152,6 +165,20 @@ class State:
                 label
             )
         return replace(state, histories={**self.histories, idx: (Runs.encode(edited.initial), edited.clicks)})
+
+    def confirm(self, idx: int, label: int, area: np.ndarray) -> Self:
+        """Return the state in which an object keeps what it shows, and what it lacks, in an area (H, W).
+
+        This records a click or a stroke that agrees with a propagated or a found mask.
+        """
+        labels = self.labels(idx)
+        if label not in self.objects or label not in labels:
+            return self
+        is_named = area & ~is_stated(self.objects[label].layer[idx].decode())
+        if not is_named.any():
+            return self
+        state = self.edit_object(idx, label, labels == label, is_named, labels, takes=False)
+        return replace(state._show_others(label), histories=self.histories)
 
     def set_mask(self, idx: int, label: int, mask: np.ndarray) -> Self:
         """Return the state with the whole mask (H, W) of an object in a frame, which may be empty."""
@@ -194,6 +221,10 @@ class State:
         is_propagated = all(part.is_propagated for part in parts)
         merged = VideoObject(unite(parts), parts=parts, is_propagated=is_propagated)
         return self._replace_objects({**self.remove(label).objects, into: merged})
+
+    def outdate(self) -> Self:
+        """Return the state as if no edit had been propagated, so that another model can propagate them."""
+        return replace(self, objects={label: each.outdate() for label, each in self.objects.items()})
 
     def _show_others(self, label: int) -> Self:
         """Return the state in which all keyframes of an object know the other objects as they are shown."""

@@ -172,6 +172,7 @@ class VideoAnnotation:
 
         A click on another object takes only the regions that both objects agree on. A label that is new in
         the frame takes at least the clicked superpixel from a found or propagated object, and no background.
+        A click inside its own object changes no pixel, but its superpixel stays a part of the object.
 
         Parameters
         ----------
@@ -188,10 +189,13 @@ class VideoAnnotation:
         if len(points) != 1:
             raise InputError(f"must be one pair (row, column), got {len(points)} points", parameter="point")
         spixels, pixel = self._source.segment(frame, N_SPIXELS), tuple(points[0])
-        image = prepare_clicks(spixels.hierarchy)
+        image, is_touched = prepare_clicks(spixels.hierarchy), spixels.labels == spixels.labels[pixel]
         if edited.splits(pixel, label):
-            return self._edit(frame, edited.split(image, pixel, label, spixels.labels))
-        return self._edit(frame, edited.click(image, pixel, label))
+            clicked = edited.split(image, pixel, label, spixels.labels)
+        else:
+            clicked = edited.click(image, pixel, label)
+        is_own = edited.labels == label
+        return self._edit(frame, clicked, label, is_touched & is_own & is_own[pixel])
 
     def paint(self, frame: int, points: ArrayLike, label: int, *, n_spixels: int = N_SPIXELS) -> np.ndarray:
         """Give a label to all superpixels that a stroke touches, and return the labels of the frame.
@@ -210,7 +214,7 @@ class VideoAnnotation:
         if not path:
             raise InputError("must hold at least one pair (row, column)", parameter="points")
         is_touched = find_touched(self._source.segment(frame, n_spixels).labels, trace_stroke(path))
-        return self._edit(frame, edited.paint(is_touched, label))
+        return self._edit(frame, edited.paint(is_touched, label), label, is_touched)
 
     def add_mask(self, frame: int, mask: Array, label: int) -> np.ndarray:
         """Set the whole mask of an object in a frame, and return the labels of the frame.
@@ -358,8 +362,8 @@ class VideoAnnotation:
     def _open(self, frame: int) -> EditedLabels:
         return self._state.open_frame(self._check_frame(frame))
 
-    def _edit(self, frame: int, edited: EditedLabels) -> np.ndarray:
-        self._stack += (self._state.edit_frame(int(frame), edited),)
+    def _edit(self, frame: int, edited: EditedLabels, label: int, is_confirmed: np.ndarray) -> np.ndarray:
+        self._stack += (self._state.edit_frame(int(frame), edited).confirm(int(frame), label, is_confirmed),)
         return self.labels(frame)
 
     def _update(self, progress: Progress | None) -> None:

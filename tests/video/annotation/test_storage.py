@@ -183,6 +183,27 @@ def test_labels_above_255_survive_a_conversion_to_rgb(saved, tmp_path):
     )
 
 
+def test_a_painted_rope_survives_the_next_save(found, tmp_path):
+    file = found.save(tmp_path)[3]
+    pixels = np.array(Image.open(file).convert("RGB"))
+    pixels[90:92, 10:110] = 0, 200, 255
+    Image.fromarray(pixels).save(file)
+    loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
+    loaded._source = found._source
+    loaded.save(tmp_path)
+    assert (read_masks(tmp_path)[3, 90:92, 10:110] == 3).all()
+
+
+def test_saved_edits_cannot_be_combined_with_other_labels(found, tmp_path, capsys):
+    found.remove(2)
+    found.save(tmp_path)
+    with pytest.raises(SystemExit):
+        propagate_masks.parse_args(
+            ["clip.mp4", "--labels", str(tmp_path / "annotation.json"), "--partial_masks"]
+        )
+    assert "cannot be combined" in capsys.readouterr().err
+
+
 def test_the_soft_edge_of_a_brush_adds_no_object(found, tmp_path):
     file = found.save(tmp_path)[3]
     image = Image.open(file).convert("RGB")
