@@ -5,7 +5,6 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -153,7 +152,7 @@ class AnnotatedVideo:
             _take_later(self._states, marks)
             _take_later(self._seen, marks)
         if result is not None and result.weights != weights:
-            state = replace(state, objects={label: each.outdate() for label, each in state.objects.items()})
+            state = state.outdate()
         folder = Path(tempfile.mkdtemp(dir=self._folder))
         with collect_warnings() as warnings:
             state = propagate_edits(state, self._load_model(weights, device), progress)

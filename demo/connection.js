@@ -19,7 +19,7 @@
     const query = new URLSearchParams(); // It identifies this page.
     const lastRequests = new Map(); // by their handler; all edits count as one handler.
     const notice = document.createElement("div");
-    const connection = (window.connection = { nPendingMarks: 0, isGone: false, report });
+    const connection = (window.connection = { nPending: 0, nPendingMarks: 0, isGone: false, report });
     let nRequests = 0;
 
     function showNotice(text) {
@@ -78,8 +78,12 @@
         const request = previous.then(() => sendUntilAnswered(address, options));
         lastRequests.set(handler, request);
         const nMarks = data[0]?.x === undefined ? 0 : 1;
+        connection.nPending += 1;
         connection.nPendingMarks += nMarks;
-        return request.finally(() => (connection.nPendingMarks -= nMarks));
+        return request.finally(() => {
+            connection.nPending -= 1;
+            connection.nPendingMarks -= nMarks;
+        });
     };
 
     document.body.append(Object.assign(notice, { id: "notice", role: "alert", hidden: true }));

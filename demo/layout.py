@@ -28,6 +28,7 @@ STYLE = """
 #objects { flex-wrap: nowrap; gap: 4px; align-items: stretch; }
 #objects input { padding-right: 24px; text-overflow: ellipsis; }
 .gradio-container { --block-info-text-color: var(--body-text-color); }
+button.primary { color: black; }
 #progress progress { width: 100%; }
 .result img { touch-action: pinch-zoom; user-select: none; }
 .trail { position: fixed; inset: 0; width: 100%; height: 100%; z-index: 1000; pointer-events: none; }
@@ -59,6 +60,7 @@ Press **Find moving objects**, or click or paint an object, and press **Propagat
 correct it in any frame, to **Delete** it, or to **Merge** it. The right button or Shift removes an area. \
 **N** starts a new object, **Z** undoes, **Y** redoes, and the **arrow keys** change the frame."""
 _NAME_INFO = '"cat 1" and "cat 2" share a category.'
+_COMMAND_INFO = "Run it in the unpacked download, with the video in that folder."
 _TRAINING = """Label every object in an image, because training treats the rest as background. \
 Save the images with their masks, labelme or COCO files in a folder `data`, and adapt the model:
 
@@ -124,6 +126,7 @@ class Widgets:
         """Return the changes that show the widgets for a video, or those for an image."""
         changes = {widget: self._update(visible=video is None) for widget in self.for_images}
         changes[self.clear] = "Clear" if video is None else "Clear all frames"
+        changes[self.command] = self._update(info="" if video is None else _COMMAND_INFO)
         if video is not None:  # Its widgets appear when there is something to show.
             return changes | {self.title: _VIDEO_TITLE}
         return (

@@ -23,6 +23,13 @@ Handler = Callable[[Visitor, Values], Any]
 # An input that the visitor has chosen stays, whereas a guessed one ends with its second file.
 _KEPT_INPUT = f"(channels === window.chosenInput ? channels : {RGB!r})"
 _CLEAR_OTHER_FILES = f"(channels) => [null, null, {_KEPT_INPUT}]"
+# Switching to RGB and back is only a comparison, after which the input is as chosen or guessed as before.
+_NOTE_SECOND_INPUT = f"(channels) => {{ if (channels !== {RGB!r}) window.secondInput = channels; }}"
+_NOTE_CHOSEN_INPUT = f"""(channels) => {{
+    const {{ compared, secondInput, chosenInput }} = window;
+    window.chosenInput = channels === compared?.secondInput ? compared.chosenInput : channels;
+    window.compared = channels === {RGB!r} ? {{ secondInput, chosenInput }} : null;
+}}"""
 # `unsaved.js` compares these with `Page._describe_request`, so that no download lags behind the widgets.
 _NOTE_CHOICES = "(...values) => { window.choices = values.map((value) => value?.path ?? value ?? null); }"
 # The progress indicator would cover the visualization and take clicks.
@@ -67,11 +74,14 @@ def _connect_inputs(app: Any, page: VideoPage, listen: Callable[..., Any]) -> No
         trigger(None, widgets.channels, [other, widgets.second, widgets.channels], js=_CLEAR_OTHER_FILES)
     widgets.video.upload(None, None, widgets.text, js="() => 'Opening the video'")
     widgets.reopened.change(None, widgets.reopened, widgets.files, js="(reopened) => reopened.files")
-    widgets.channels.input(None, widgets.channels, js="(channels) => { window.chosenInput = channels; }")
-    widgets.second.upload(page.choose_input, [widgets.second, widgets.channels], widgets.channels, **_OPTIONS)
+    widgets.channels.input(None, widgets.channels, js=_NOTE_CHOSEN_INPUT)
+    widgets.channels.change(None, widgets.channels, js=_NOTE_SECOND_INPUT)
+    widgets.second.change(None, js="() => { window.compared = null; }")
+    files = [widgets.image, widgets.second, widgets.channels]
+    widgets.second.upload(page.choose_input, files, widgets.channels, **_OPTIONS)
     widgets.second.clear(None, widgets.channels, widgets.channels, js=f"(channels) => {_KEPT_INPUT}")
     widgets.channels.change(describe_training, widgets.channels, widgets.training, **_OPTIONS)
-    changed = [widgets.title, widgets.clear, *widgets.for_images, *widgets.for_videos]
+    changed = [widgets.title, widgets.clear, widgets.command, *widgets.for_images, *widgets.for_videos]
     trigger = partial(page.gr.on, [app.load, widgets.video.change])
     listen(trigger, page.choose_layout, [widgets.image, widgets.video], changed)
     widgets.keyframes.input(None, widgets.keyframes, widgets.frame, js="(frame) => frame")
@@ -152,6 +162,7 @@ def _connect_drawing(app: Any, page: VideoPage, listen: Callable[..., Any]) -> N
     triggers = [widgets.revision.change, widgets.frame.change, *(each.input for each in style)]
     inputs = [*settings, widgets.frame, *style]
     outputs = [*result, widgets.offered, widgets.frame, *widgets.for_videos, widgets.banner, widgets.reopened]
+    outputs += [widgets.current, widgets.target]
     drawn = listen(partial(page.gr.on, triggers), page.update, inputs, outputs, Lock())
     listen(drawn.then, page.segment_frame, [], [widgets.warning, widgets.banner, widgets.revision])
     page.gr.on(

@@ -45,14 +45,16 @@ class _Collector(logging.Handler):
 
 @contextmanager
 def collect_warnings() -> Iterator[list[str]]:
-    """Collect the warnings that the library logs in a block, including those that it logs only once."""
-    collector, logger = _Collector(), logging.getLogger(lib.__name__)
+    """Collect the warnings that are logged in a block, including those that it logs only once."""
+    collector, loggers = _Collector(), [logging.getLogger(name) for name in (lib.__name__, __package__)]
     logged.clear()  # Each upload needs its own warnings.
-    logger.addHandler(collector)
+    for logger in loggers:
+        logger.addHandler(collector)
     try:
         yield collector.messages
     finally:
-        logger.removeHandler(collector)
+        for logger in loggers:
+            logger.removeHandler(collector)
 
 
 def reject_videos(*paths: str | None) -> None:

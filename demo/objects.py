@@ -26,11 +26,7 @@ def apply_last_click(edited: EditedLabels, clicks: Sequence[Click], segment: Seg
     if click.kind in (DELETE, MERGE):
         return edited.paint(is_own, label)
     if click.stroke:
-        regions = segment(click.settings, View(0, 0, *is_own.shape))
-        if click.stroke.level < click.settings.n_spixels:
-            regions = regions.at(click.stroke.level)
-        path = trace_stroke([(y, x) for x, y in click.stroke.points])
-        is_touched = find_touched(regions.labels, path[:, [click.view.has(x, y) for y, x in path.T]])
+        is_touched = _find_spixels(click, is_own.shape, segment)
         return edited.paint(is_touched if label else is_touched & is_own, label)
     point = click.y, click.x
     if not label and edited.labels[point] and not is_own[point]:
@@ -62,7 +58,12 @@ def edit_video(state: State, clicks: Sequence[Click], segment: Segment, seen: St
         mask = seen.labels(click.frame) == label
         if mask.any():  # The object stays as the visitor saw it.
             return state.set_mask(click.frame, label, mask)
-    return state.edit_frame(click.frame, apply_last_click(state.open_frame(click.frame), clicks, segment))
+    before = state.open_frame(click.frame)
+    state = state.edit_frame(click.frame, apply_last_click(before, clicks, segment))
+    agrees = before.labels == (label if click.kind == CUT_OUT else 0)
+    if click.stroke or agrees[click.y, click.x]:
+        return state.confirm(click.frame, label, agrees & _find_spixels(click, agrees.shape, segment))
+    return state
 
 
 def cut_out(marks: Marks, shape: Sequence[int], segment: Segment) -> np.ndarray:
@@ -81,3 +82,13 @@ def replay(
     for idx in range(n_applied, len(clicks)):
         edited = apply_last_click(edited, clicks[: idx + 1], segment)
     return edited
+
+
+def _find_spixels(click: Click, shape: Sequence[int], segment: Segment) -> np.ndarray:
+    """Return the mask (H, W) of the superpixels on the screen that a click or a stroke touches."""
+    regions = segment(click.settings, View(0, 0, *shape))
+    if click.stroke and click.stroke.level < click.settings.n_spixels:
+        regions = regions.at(click.stroke.level)
+    points = click.stroke.points if click.stroke else [(click.x, click.y)]
+    path = trace_stroke([(y, x) for x, y in points])
+    return find_touched(regions.labels, path[:, [click.view.has(x, y) for y, x in path.T]])

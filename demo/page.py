@@ -26,7 +26,7 @@ from demo.downloads import (
 from demo.drawing import as_segmented, draw_clicks, draw_objects, resize_view
 from demo.layout import DEPTH, FLOW, RGB, Widgets
 from demo.notices import Notice, hide_uploads, reject_videos, reword_for_page
-from demo.segmenting import RecentObjects, RecentSuperpixels, looks_like_a_frame
+from demo.segmenting import SHOT_CHANGE, RecentObjects, RecentSuperpixels, looks_like_a_frame
 from demo.settings import SecondFile, Settings
 from demo.visitor import Edit, Visitor
 from lib.checkpoints.weights import load_model
@@ -91,13 +91,10 @@ class Page:
         if marks.name != before.name or marks.name != values[widgets.name]:
             changes[widgets.name] = marks.name
         if (marks.name, marks.names) != (before.name, before.names):
-            names = list(dict.fromkeys([*marks.names, marks.name]))
-            changes[widgets.current] = self.gr.update(choices=names, value=marks.name)
-            others = [name for name in marks.names if name != marks.name]
-            chosen = {} if values[widgets.target] in others else {"value": next(iter(others), None)}
+            changes |= self._list_objects(visitor, values)
             if before.clicks and before.clicks[-1].kind == MERGE and marks.clicks == before.clicks[:-1]:
-                chosen = {"value": before.all_names[before.clicks[-1].into - 1]}  # The merge was undone.
-            changes[widgets.target] = self.gr.update(choices=others, **chosen)
+                # The merge was undone.
+                changes[widgets.target]["value"] = before.all_names[before.clicks[-1].into - 1]
         if marks.clicks != before.clicks:
             kinds = list(FORMATS if marks.names else SUPERPIXELS)
             changes[widgets.kind] = self.gr.update(choices=kinds, value=visitor.download_kind)
@@ -117,11 +114,11 @@ class Page:
         options = {"is_negative": event["is_negative"], "frame": frame, "stroke": stroke}
         return self.edit(visitor, values, lambda marks: add_click(marks, x, y, view, settings, **options))
 
-    def choose_input(self, second: dict, channels: str) -> Any:
+    def choose_input(self, image: dict | None, second: dict, channels: str) -> Any:
         """Return the input that a new second file suggests, unless the visitor has chosen its kind."""
         if channels != RGB:
             return self.gr.skip()
-        return FLOW if looks_like_a_frame(second["path"]) else DEPTH
+        return FLOW if looks_like_a_frame(second["path"], image and image["path"]) else DEPTH
 
     def announce(self, visitor: Visitor, values: Values) -> Values:
         """Say that the result for new files or settings will take a while, and request it."""
@@ -135,7 +132,10 @@ class Page:
 
     def update(self, visitor: Visitor, values: Values) -> Values:
         """Show the result for the current marks and settings, and any error at the top of the window."""
-        widgets, changes = self.widgets, self._show_result(visitor, values)
+        widgets, empty_labels = self.widgets, visitor.empty_labels
+        changes = self._show_result(visitor, values)
+        if visitor.empty_labels != empty_labels:
+            changes |= self._list_objects(visitor, values)
         visitor.opened = {widget: values[widget] for widget in widgets.files}
         if REJECTION in values:
             visitor.notice = Notice(values[REJECTION])
@@ -146,6 +146,17 @@ class Page:
             if visitor.notice.text in visitor.problems.values():
                 changes[widgets.text] = visitor.notice.text
         return {widgets.banner: ""} | changes
+
+    def _list_objects(self, visitor: Visitor, values: Values) -> Values:
+        """Return the objects to choose and to merge into. The current one needs no pixels yet."""
+        widgets, marks = self.widgets, visitor.marks
+        names = visitor.list_objects(marks)
+        others = [name for name in names if name != marks.name]
+        chosen = {} if values.get(widgets.target) in others else {"value": next(iter(others), None)}
+        return {
+            widgets.current: self.gr.update(choices=[*dict.fromkeys([*names, marks.name])], value=marks.name),
+            widgets.target: self.gr.update(choices=others, **chosen),
+        }
 
     def _show_result(self, visitor: Visitor, values: Values) -> Values:
         """Show an image. If a setting or another file cannot be used, its objects are shown without it."""
@@ -166,7 +177,7 @@ class Page:
                 values[level] = count
             visitor.show(settings)
             visitor.typed_paths |= self._typed_paths(values, settings.image, settings.weights)
-            changes |= self._show(visitor, values, settings, marks, output, regions)
+            changes |= self._show(visitor, values, settings, marks, output, regions, warnings)
             return changes | self._show_warnings(warnings)
         except EXPECTED_ERRORS as error:
             return changes | self._show_error(error) | self._show_fallback(visitor, marks)
@@ -260,7 +271,12 @@ class Page:
         self, visitor: Visitor, settings: Settings, marks: Marks, output: Output, regions: Any
     ) -> tuple[Path, Path]:
         """Write the visualization and the download of an image, and remember what the former shows."""
-        objects = None if output.kind in SUPERPIXELS else self.find_objects(marks, regions.labels.shape)
+        objects, shown = None, []
+        if marks.names:
+            objects = self.find_objects(marks, regions.labels.shape)
+            shown = np.flatnonzero(np.bincount(objects.ravel() + 1)).tolist()
+        visitor.note_objects(marks, shown)
+        objects = None if output.kind in SUPERPIXELS else objects
         name = Path(visitor.typed_paths.get(settings.image, settings.image)).name
         picture, file = present(regions, objects, marks, output, name, visitor.folder_in(self.folder))
         view = marks.zoom or View(0, 0, *regions.labels.shape)
@@ -268,7 +284,14 @@ class Page:
         return picture, file
 
     def _show(
-        self, visitor: Visitor, values: Values, settings: Settings, marks: Marks, output: Output, regions: Any
+        self,
+        visitor: Visitor,
+        values: Values,
+        settings: Settings,
+        marks: Marks,
+        output: Output,
+        regions: Any,
+        warnings: Sequence[str],
     ) -> Values:
         """Return the visualization, the download and the texts for the superpixels of an image."""
         widgets, typed = self.widgets, visitor.typed_paths
@@ -277,7 +300,7 @@ class Page:
         picture, file = self._draw(visitor, settings, marks, output, regions)
         visitor.download = file
         notes = [f"{regions.n_measured} superpixels"]
-        if settings.second:
+        if settings.second and SHOT_CHANGE not in warnings:
             notes.append(values[widgets.channels])
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
@@ -285,7 +308,7 @@ class Page:
         details = self._describe_request(values) | {"saves": saves_work(output.kind, marks.names)}
         return self._show_download(file, fingerprint, **details) | {
             widgets.picture: picture,
-            widgets.text: ", ".join([*notes, *marks.names]),
+            widgets.text: ", ".join([*notes, *visitor.list_objects(marks)]),
             widgets.command: build_command(settings, marks, output, file.name, typed),
         }
 

@@ -2,6 +2,7 @@
 () => {
     const QUESTION = "Your objects have not been downloaded. Discard them?";
     const POLL_INTERVAL = 100; // milliseconds
+    const MAX_IDLE_POLLS = 5; // Gradio pauses between an answer and the request that follows it.
     // The elements that close the open file or replace its objects, by the type of their event.
     const DISCARDING = {
         click: [
@@ -40,12 +41,15 @@
         return work && (isMarking() || isRenaming || work !== readField("work"));
     }
 
-    // The button is disabled while an image is segmented again. An error ends the wait.
-    function downloadLater() {
+    // The button is disabled while an image is segmented again. An error ends the wait once the page is idle,
+    // because an earlier error may concern a number that was only partly typed.
+    function downloadLater(nIdle = 0) {
         delayedDownload = setTimeout(() => {
             const button = document.querySelector("button.download");
+            const isSegmenting = document.querySelector("#result :is(input, textarea)").value === "Segmenting";
             if (!button.disabled) button.click();
-            else if (document.querySelector("#result :is(input, textarea)").value === "Segmenting") downloadLater();
+            else if (isSegmenting || window.connection.nPending > 0) downloadLater();
+            else if (nIdle < MAX_IDLE_POLLS) downloadLater(nIdle + 1);
         }, POLL_INTERVAL);
     }
 

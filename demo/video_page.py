@@ -211,9 +211,11 @@ class VideoPage(Page):
         settings = settings._replace(is_frame=True, focus=marks.in_frame(frame).focus)
         visitor.show(settings)
         visitor.typed_paths |= self._typed_paths(values, video.upload, settings.weights)
-        keyframes, result = video.state(marks).keyframes, video.find_result(marks) if marks.names else None
+        state, result = video.state(marks), video.find_result(marks) if marks.names else None
+        visitor.note_objects(marks, state.shown_objects)
+        keyframes, listed = state.keyframes, ", ".join(visitor.list_objects(marks))
         if result is not None and video.is_propagated(marks, settings.weights):
-            text = f"{count_text(len(video.frames), 'mask')} of {', '.join(marks.names)}."
+            text = f"{count_text(len(video.frames), 'mask')} of {listed or 'no object'}."
             names = [name if name in marks.names else "" for name in marks.all_names]
             changes = self._show_download(video.archive(result, names), marks.fingerprint, saves=True)
             command = build_video_command(video.upload, result, visitor.typed_paths)
@@ -222,7 +224,7 @@ class VideoPage(Page):
             text = "The masks are outdated, because the checkpoint has changed. Press Propagate."
             changes = self._show_message(text, keeps_picture=True)
         else:
-            text = f"{', '.join(marks.names)}. Press Propagate." if marks.names else "Click an object."
+            text = f"{listed}. Press Propagate." if listed else "Click an object."
             changes = self._show_message(text, keeps_picture=True)
         warnings = list(result.warnings) if result else []
         notice = visitor.notice

@@ -7,7 +7,7 @@ import time
 import weakref
 from bisect import bisect
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,6 +46,8 @@ class Visitor:
     ----------
     marks : Marks
         The result of all edits.
+    empty_labels : set of int
+        The labels of the objects that had no pixel when the marks were last drawn.
     shown : Settings or None
         The settings of the superpixels on the screen.
     typed_paths : dict
@@ -76,6 +78,7 @@ class Visitor:
 
     def __init__(self) -> None:
         self.marks = Marks()
+        self.empty_labels: set[int] = set()
         self.shown: Settings | None = None
         self.typed_paths: dict[str, str] = {}
         self.video: AnnotatedVideo | None = None
@@ -105,6 +108,16 @@ class Visitor:
         video = self.video
         files = *self.uploads, *self.screens, self.download, *(video.served_files if video else ())
         return {str(file) for file in files if file}
+
+    def note_objects(self, marks: Marks, shown: Container[int]) -> None:
+        """Note the labels that have pixels. Deleted and merged objects are not listed anyway."""
+        names, labeled = marks.names, enumerate(marks.all_names, 1)
+        self.empty_labels = {label for label, name in labeled if name in names and label not in shown}
+
+    def list_objects(self, marks: Marks) -> list[str]:
+        """Return the names of the objects that have pixels."""
+        empty = {name for label, name in enumerate(marks.all_names, 1) if label in self.empty_labels}
+        return [name for name in marks.names if name not in empty]
 
     def folder_in(self, parent: Path) -> Path:
         """Return a folder for visualizations and downloads, which is deleted with this object."""

@@ -542,6 +542,10 @@ def test_depth_and_its_error_end_with_their_image(page, tmp_path):
     browser.choose(HOLES_LABEL)
     browser.wait_for_command("--extra_missing 0")
     browser.expect(error).to_be_hidden()
+    browser.choose("RGB")  # A comparison is not a choice.
+    browser.wait_for("200 superpixels")
+    browser.choose("RGB + depth")
+    browser.wait_for("200 superpixels, RGB + depth")
     page.get_by_role("checkbox", name=HOLES_LABEL).uncheck()
     browser.expect(error).to_be_visible()
 
@@ -633,9 +637,8 @@ def test_two_objects_are_propagated_and_corrected(page, tmp_path):
     assert [file.stem for file in sorted(tmp_path.glob("keyframes/*.png"))] == ["00000", "00002", "00004"]
     assert (tmp_path / "overlay.mp4").exists()
     run_command(browser.command.input_value(), tmp_path)
-    assert (
-        np.mean(read_masks(tmp_path / "propagated/masks") == after) > 0.999
-    )  # It propagates objects jointly.
+    np.testing.assert_array_equal(read_masks(tmp_path / "propagated/masks"), after)
+    browser.expect(page.locator(".command")).to_contain_text("unpacked download")
 
     keyframes.first.click()
     browser.wait_for_frame(0)
@@ -671,7 +674,7 @@ def test_one_button_adds_the_moving_objects_to_the_annotations(page, tmp_path):
     assert iou(corrected[0] == 2, truth[0] >= 2) > 0.85
     assert min(iou(corrected[idx] == 2, truth[idx] >= 2) for idx in range(4)) > 0.85
     np.testing.assert_array_equal(corrected == 1, found == 1)
-    browser.wait_for_command("^# No command")
+    browser.wait_for_command("--labels annotation.json")
 
     for button, table in (("Merge into", [0, 1, 1]), ("Delete", [0, 1, 0])):
         browser.press(button)
@@ -935,6 +938,22 @@ def test_undo_and_redo_take_a_rename_as_a_step(page, tmp_path):
     assert browser.questions == ["confirm"]
 
 
+def test_an_object_that_is_painted_over_leaves_the_list(page, tmp_path):
+    browser, options = Browser(page, 1366, 768), page.get_by_role("option")
+    browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
+    browser.drag((0.5, 0.5), (0.52, 0.5))
+    page.keyboard.press("n")
+    browser.wait_for("200 superpixels, object 1")
+    browser.drag((0.4, 0.5), (0.6, 0.5))
+    browser.wait_for("200 superpixels, object 2")
+    browser.choose("Object")
+    browser.expect(options).to_have_text([re.compile("object 2")])
+    browser.press("Undo")
+    browser.wait_for("200 superpixels, object 1")
+    browser.choose("Object")
+    browser.expect(options).to_have_text([re.compile("object 1"), re.compile("object 2")])
+
+
 def test_a_download_has_the_number_that_was_just_typed(page, tmp_path):
     browser, count = Browser(page, 1366, 768), page.get_by_label("number input for Superpixels")
     browser.download("Superpixels: label map", "--save_labels", tmp_path)
@@ -954,12 +973,42 @@ def test_a_download_has_the_number_that_was_just_typed(page, tmp_path):
     assert np.load(started.value.path()).max() + 1 == 120
 
 
+def test_a_download_waits_beyond_the_error_for_a_partly_typed_number(page, tmp_path):
+    browser, count = Browser(page, 1366, 768), page.get_by_label("number input for Superpixels")
+    browser.download("Superpixels: label map", "--save_labels", tmp_path)
+    with page.expect_download() as started:
+        # The number is completed, and Download is pressed, while the answer for its first digit is under way.
+        count.evaluate("""(field) => {
+            const type = (value) => {
+                field.value = value;
+                field.dispatchEvent(new Event("input", {bubbles: true}));
+            };
+            const send = window.fetch;
+            let nUpdates = 0;
+            window.fetch = async (address, options) => {
+                if (options?.body?.includes?.('"boundaries"')) {
+                    if (++nUpdates === 1) {
+                        type("90");
+                        document.querySelector("button.download").click();
+                    } else {  // The server is slow.
+                        window.connection.nPending += 1;
+                        await new Promise((resolve) => setTimeout(resolve, 300));
+                        window.connection.nPending -= 1;
+                    }
+                }
+                return send(address, options);
+            };
+            type("9");
+        }""")
+    assert np.load(started.value.path()).max() + 1 == 90
+
+
 def test_an_error_is_visible_and_keeps_the_image_and_the_chosen_input(page, tmp_path):
-    browser, frames = Browser(page, 1366, 650), make_two_disks(2)[0]
+    browser, frames = Browser(page, 1366, 650), make_two_disks(2)[0][..., 0]  # Gray suggests a depth map.
     browser.upload(frames[0], tmp_path / "first.png")
     browser.choose("RGB + flow")
     browser.wait_for_banner("Upload the next frame")
-    Image.fromarray(frames[1]).convert("L").save(tmp_path / "gray.png")
+    Image.fromarray(frames[1]).save(tmp_path / "gray.png")
     page.locator("#second input[type=file]").set_input_files(tmp_path / "gray.png")
     browser.wait_for("200 superpixels, RGB + flow")
     browser.expect(browser.banner).to_be_hidden()

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from matplotlib import colormaps
 from PIL import Image
+from skimage import data
 
 import demo_app
 import segment as segment_script
@@ -26,7 +28,7 @@ from demo.downloads import (
 )
 from demo.objects import cut_out
 from demo.page import present
-from demo.segmenting import looks_like_a_frame, segment
+from demo.segmenting import SHOT_CHANGE, RecentSuperpixels, looks_like_a_frame, segment
 from demo.settings import SecondFile, Settings
 from lib.datasets.folder import FolderDataset
 from lib.runtime.errors import InputError
@@ -150,6 +152,23 @@ def test_the_command_has_the_settings_of_the_objects():
 def test_invalid_export_options(options, message):
     with pytest.raises(InputError, match=message):
         demo_app.main(["--image=next.png", *options.split()])
+
+
+def test_a_next_frame_of_another_shot_gives_the_rgb_result(tmp_path):
+    first, second = str(tmp_path / "first.png"), str(tmp_path / "second.png")
+    Image.fromarray(data.astronaut()[:384:3, ::3][:, :160]).save(first)
+    Image.fromarray(data.coffee()[:384:3, :480:3]).save(second)
+    segment_once, rgb = RecentSuperpixels("cpu", tmp_path), Settings(first, None, "fast", 30, 1, None, ())
+    regions, warnings = segment_once(rgb._replace(second=SecondFile(second, True), weights="fast_flow"))
+    assert warnings == [SHOT_CHANGE]
+    np.testing.assert_array_equal(regions.labels, segment_once(rgb)[0].labels)
+
+
+def test_false_colors_are_depth_unless_the_image_has_them_too(tmp_path):
+    image, depth = str(tmp_path / "image.png"), str(tmp_path / "depth.png")
+    Image.fromarray(data.astronaut()).save(image)
+    Image.fromarray(colormaps["viridis"](np.indices((90, 120)).sum(axis=0) / 208, bytes=True)).save(depth)
+    assert [looks_like_a_frame(depth, image), looks_like_a_frame(depth, depth)] == [False, True]
 
 
 @pytest.mark.usefixtures("uploads")

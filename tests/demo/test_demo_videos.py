@@ -5,6 +5,7 @@ import shlex
 import shutil
 import weakref
 import zipfile
+from contextlib import chdir
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -17,7 +18,7 @@ import propagate_masks
 from demo import videos
 from demo.annotated_video import AnnotatedVideo, CancelledError
 from demo.clicks import CUT_OUT, NOT_THIS, Click, Marks, View, add_click
-from demo.commands import NO_COMMAND_FOR_FOUND, build_video_command
+from demo.commands import NO_COMMAND_FOR_LOADED, build_video_command
 from demo.drawing import draw_objects
 from demo.objects import replay
 from demo.segmenting import RecentSuperpixels, segment
@@ -58,6 +59,16 @@ def click(video, marks, frame, label, *, is_negative=False):
 def propagate(video, marks, report=lambda *_: None, device="cpu"):
     video.propagate(marks, "fast_flow", device, report)
     return np.stack([video.labels(marks, frame) for frame in range(len(FRAMES))])
+
+
+def run_command(video, marks, folder):
+    """Run the command of the page in its unpacked download, and return the masks that it computes."""
+    result = video.find_result(marks)
+    shutil.unpack_archive(video.archive(result, marks.names), folder)
+    command = build_video_command("clip", result, {"clip": video.upload, "fast_flow": "fast_flow"})
+    with chdir(folder):
+        files = propagate_masks.main([*shlex.split(command)[2:], "--device=cpu"])
+        return np.stack([Image.open(file) for file in files])
 
 
 def correct(initial, *clicks):
@@ -102,7 +113,6 @@ def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
     assert iou(masks == 1, TRUTH == 3) > 0.85
     for disk in (TRUTH == 1, TRUTH == 2):
         assert max(iou(masks == 2, disk), iou(masks == 3, disk)) > 0.85
-    assert build_video_command("clip", video.find_result(marks), {}) == NO_COMMAND_FOR_FOUND
     assert video.labels(marks.undo(), 2).max() == 1
     for changed, table in ((marks.delete(), [0, 1, 2, 0]), (marks.merge("object 1"), [0, 1, 2, 2])):
         assert not video.is_propagated(changed, "fast_flow")
@@ -163,6 +173,7 @@ def test_a_download_can_be_continued_with_its_names(propagated, tmp_path):
     loaded = before.load(*later.load(archive, SETTINGS))
     assert (loaded.names, loaded.undo()) == (["Boeing 747"], before)
     np.testing.assert_array_equal(propagate(later, loaded), masks)
+    assert build_video_command("clip", later.find_result(loaded), {}) == NO_COMMAND_FOR_LOADED
     added = propagate(later, click(later, loaded.new_object(), 2, 3))
     assert iou(added == 3, TRUTH == 3) > 0.85
     np.testing.assert_array_equal(added == 2, masks == 2)
@@ -176,6 +187,8 @@ def test_the_download_of_another_video_is_rejected(propagated, tmp_path):
         other.load(video.archive(video.find_result(marks), marks.names), SETTINGS)
     with pytest.raises(InputError, match="not a readable download"):
         other.load(video.frames[0], SETTINGS)
+    with pytest.raises(InputError, match=r"frames\.zip holds no masks"):
+        other.load(Path(shutil.make_archive(tmp_path / "frames", "zip", video.frames[0].parent)), SETTINGS)
 
 
 def test_undo_after_clear_restores_the_masks(tmp_path):
@@ -218,18 +231,47 @@ def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypa
 
 
 @pytest.mark.slow
-def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path, monkeypatch):
+def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path):
     video, marks, _ = propagated
     marks = click(video, marks._replace(name="object 1"), 2, 1, is_negative=True)
     masks = propagate(video, marks)
     assert [(mask == 1).any() for mask in masks[[0, 2, 3, 4]]] == [True, False, False, False]
     assert min(iou(masks[idx] == 2, TRUTH[idx] == 2) for idx in range(5)) > 0.85
-    result = video.find_result(marks)
-    monkeypatch.chdir(tmp_path)
-    shutil.unpack_archive(video.archive(result, marks.names))
-    command = build_video_command("clip", result, {"clip": video.upload, "fast_flow": "fast_flow"})
-    files = propagate_masks.main([*shlex.split(command)[2:], "--device=cpu"])
-    np.testing.assert_array_equal([Image.open(file) for file in files], masks)
+    np.testing.assert_array_equal(run_command(video, marks, tmp_path / "unpacked"), masks)
+    packed = shutil.make_archive(
+        tmp_path / "again", "zip", tmp_path / "unpacked"
+    )  # with the command's results
+    assert video.load(Path(packed), SETTINGS)[1] == marks.names
+
+
+@pytest.mark.slow
+def test_the_command_computes_found_and_edited_objects(tmp_path):
+    video = open_clip(tmp_path)
+    marks = Marks().add_objects(video.find_objects(Marks(), SETTINGS, "cpu", lambda *_: None))
+    masks = propagate(video, marks)
+    np.testing.assert_array_equal(run_command(video, marks, tmp_path / "found"), masks)
+    marks = click(video, click(video, marks, 3, 3).new_object(), 1, 1).merge("object 1")
+    masks = propagate(video, marks)
+    np.testing.assert_array_equal(run_command(video, marks, tmp_path / "edited"), masks)
+
+
+@pytest.mark.parametrize("is_negative", [False, True])
+def test_a_click_that_changes_nothing_outlasts_an_opposite_one(propagated, is_negative):
+    video, marks, masks = propagated
+    thing, marks = 3 if is_negative else 1, marks._replace(name="object 1")
+    marks = click(video, marks, 4, thing, is_negative=is_negative)
+    np.testing.assert_array_equal(video.labels(marks, 4), masks[4])
+    after = propagate(video, click(video, marks, 3, thing, is_negative=not is_negative))
+    assert after[4, marks.clicks[-1].y, marks.clicks[-1].x] == (not is_negative)
+
+
+def test_an_object_without_pixels_leaves_the_list(propagated):
+    video, marks, _ = propagated
+    erased, visitor = click(video, marks, 4, 2, is_negative=True), Visitor()
+    propagate(video, erased)
+    for each, names in ((erased, ["object 1"]), (marks, ["object 1", "object 2"])):
+        visitor.note_objects(each, video.state(each).shown_objects)
+        assert visitor.list_objects(each) == names
 
 
 def test_a_negative_click_removes_only_the_wrong_part_of_a_mask(propagated):
