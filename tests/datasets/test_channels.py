@@ -346,6 +346,14 @@ def test_channels_of_a_video_file(tmp_path, numbers, every, expected):
         find_frame_channels(video, 9, [str(tmp_path / "depth")], every=every)
 
 
+def test_files_at_twice_the_frame_rate_are_rejected(tmp_path):
+    video = write_video(pytest.importorskip("av"), tmp_path / "clip.mp4", range(4))
+    for idx in range(8):
+        write(tmp_path / f"depth/{idx}.png", RAMP)
+    with pytest.raises(InputError, match="has 4 frames, but .* has 8 files"):
+        find_frame_channels(video, 4, [str(tmp_path / "depth")])
+
+
 @pytest.mark.parametrize("every", [1, 2])
 @pytest.mark.parametrize("first", [0, 1])
 def test_files_must_not_outnumber_the_frames_of_a_variable_frame_rate(tmp_path, first, every):

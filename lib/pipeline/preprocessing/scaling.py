@@ -29,8 +29,8 @@ _FULL_SPAN = 240 / 255  # Below `ORDINARY_SPAN`, the gain rises smoothly, until 
 _MAX_NOISE = 8 / 255  # The gain never raises the standard deviation of the noise above this.
 _MAX_STEP = 16 / 255  # Consecutive stored values end up at most this far apart.
 _BLANK_SPAN = 16 / 255  # A `value_range` that leaves less of an image gives a warning.
-_FLAT_SPAN = 4 / 255  # So does an automatic range that leaves less of the values between the quartiles.
-_SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So does a margin of this fraction that leaves less of the rest.
+_FLAT_SPAN = 4 / 255  # If the quartiles span less of the range, the other values are compressed.
+_SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So is a margin of this fraction that leaves less of the rest.
 
 _MIN_SIGNAL = 6  # Quartiles that are this many standard deviations of the noise apart show structure.
 _N_ROWS = 32  # are converted at once, because float64 for all pixels would take 50 bytes per pixel
@@ -129,6 +129,9 @@ def check_value_range(value_range: ValueRange | None) -> None:
 
 def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
     """Return a curve that compresses a few extreme values, such as beads, if they would hide the others."""
+    if not image.is_displayable and (flat := _find_flat_part(contrast)):
+        margin = _MIN_KNEE_MARGIN * (flat[1] - flat[0])
+        return _Curve(flat[0] - margin, flat[1] + margin, margin / 2)
     extent = max(contrast.bulk_high - contrast.bulk_low, contrast.amplitude)
     span = contrast.high - contrast.low
     if extent >= span:
@@ -141,6 +144,16 @@ def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
     limit = span if image.white is None or image.has_separate_bands else ORDINARY_SPAN * image.white
     is_reached = contrast.low < low or high < contrast.high
     return curve if is_reached and curve(contrast.high) - curve(contrast.low) < limit else _LINEAR
+
+
+def _find_flat_part(contrast: Contrast) -> ValueRange | None:
+    """Return the range of the structures that a constant margin or a large bright area would flatten."""
+    span = contrast.high - contrast.low
+    if contrast.margin > _MIN_MARGIN and 0 < contrast.scene_high - contrast.scene_low < _SCENE_SPAN * span:
+        return contrast.scene_low, contrast.scene_high
+    if _MIN_SIGNAL * contrast.noise < contrast.upper_quartile - contrast.lower_quartile < _FLAT_SPAN * span:
+        return contrast.lower_quartile, contrast.upper_quartile
+    return None
 
 
 def _choose_range(image: RawImage, contrast: Contrast, curve: _Curve) -> ValueRange:
@@ -224,7 +237,7 @@ def _warn_if_blank(image: RawImage, contrast: Sequence[Contrast], value_range: V
 def _report_ranges(
     image: RawImage, contrast: Sequence[Contrast], ranges: Sequence[ValueRange], curves: Sequence[_Curve]
 ) -> None:
-    """Log the ranges of the first image that is scaled, and warn if rounding flattens most of an image."""
+    """Log the ranges of the first image that is scaled, and warn if a margin flattens a displayable one."""
     # The outputs show a displayable image as it is, so its range needs no explanation.
     level = logging.DEBUG if image.is_displayable else logging.INFO
     if compressed := [f"{each.low:g} to {each.high:g}" for each in curves if each != _LINEAR]:
@@ -235,16 +248,10 @@ def _report_ranges(
         text = "%s: black to white is %s; `value_range` sets another range"
         log_once(logger, ("range", level), text, image.name, described, level=level)
     for each, (black, white) in zip(contrast, ranges, strict=True):
-        if each.margin > _MIN_MARGIN and 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black):
+        is_flat = 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black)
+        if image.is_displayable and each.margin > _MIN_MARGIN and is_flat:
             text = (
                 "%s has a large constant area, which leaves little contrast for its other values; if that "
                 "area is a margin, exclude it with `mask`, or set `value_range` %g %g"
             )
             log_once(logger, "flat range", text, image.name, each.scene_low, each.scene_high)
-        bulk = each.upper_quartile - each.lower_quartile
-        if not image.is_displayable and _MIN_SIGNAL * each.noise < bulk < _FLAT_SPAN * (white - black):
-            text = (
-                "%s has values from %g to %g, but half of them lie from %g to %g, where little contrast is "
-                "left; to segment that part, set `value_range`"
-            )
-            log_once(logger, "flat range", text, image.name, *each[:4])

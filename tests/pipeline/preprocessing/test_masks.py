@@ -65,8 +65,15 @@ def test_floats_outside_a_mask_may_have_any_value():
 
 
 @pytest.mark.parametrize(("fill", "n_columns"), [(0, 30), (0, 90), (0, 250), (65535, 150), (0, 0)])
-def test_a_constant_margin_gives_a_warning(caplog, fill, n_columns):
+def test_a_constant_margin_leaves_the_contrast_of_the_scene(fill, n_columns):
     stored = 29_000 + np.uint16(IMAGE[..., 0])
     stored[:, :n_columns] = fill
-    Segmenter.from_checkpoint("none").prepare(stored)
-    assert ("exclude it with `mask`, or set `value_range` 29" in caplog.text) == (n_columns > 0)
+    assert np.ptp(Segmenter.from_checkpoint("none").prepare(stored).array[:, n_columns:]) > 100
+
+
+def test_a_large_bright_area_leaves_the_contrast_of_the_rest():
+    rows, cols = np.indices((96, 160))
+    cells, is_bright = np.hypot(rows % 32 - 16, cols % 32 - 16) < 10, (rows < 30) & (cols < 50)
+    stored = np.random.default_rng(0).normal(300 + 200 * cells + is_bright * (30_000 + 20 * cols), 10)
+    scaled = Segmenter.from_checkpoint("none").prepare(np.uint16(stored)).array
+    assert scaled[cells & ~is_bright].mean() - scaled[~cells & ~is_bright].mean() > 60

@@ -218,7 +218,7 @@ def test_the_function_like_slic_stretches_despite_hot_pixels():
         (
             np.pad(np.uint16(draw_disks(0, (99, 99))[0][..., 0]) + np.arange(29_000, 29_198, 2), 3),
             None,
-            "little contrast",
+            "are compressed",
         ),
     ],
 )
