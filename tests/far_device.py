@@ -2,8 +2,7 @@
 
 So code that leaves a tensor on the wrong device fails here as on CUDA. The project treats it as a discrete
 GPU, so it takes the branches of CUDA: pinned memory, synchronization and the query for bfloat16. As on CUDA,
-a pickled tensor returns to the device, and a process that was forked after its first use cannot use it. It
-needs PyTorch 2.9 or newer.
+a pickled tensor returns to the device, and a process that was forked after its first use cannot use it.
 """
 
 import os

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
-from PIL import Image, features
+from PIL import Image
 from scipy.io import savemat
 from scipy.ndimage import gaussian_filter
 
@@ -34,13 +33,7 @@ SHAPES_AND_COUNTS = [
 ]
 
 
-NEEDS_AVIF = pytest.mark.skipif(not features.check("avif"), reason="needs Pillow 11.3")
-
 QUADRANT_COLORS = np.array([[220, 40, 40], [40, 200, 60], [50, 60, 210], [230, 220, 60]], np.uint8)
-
-NEEDS_FULL_GRAPH = pytest.mark.skipif(
-    torch.__version__ < "2.13", reason="export and full-graph compilation are tested with PyTorch 2.13"
-)
 
 
 def make_quadrants(height=60, width=92, *, seed=0):

@@ -1,4 +1,4 @@
-"""Shortcuts that save time in all tests. `--no_shortcuts` turns them off, and tox runs that way.
+"""Shortcuts that save time in all tests. `--no_shortcuts` turns them off, as in the full suite.
 
 A single test opts out of a shortcut by requesting the fixture in the right column.
 

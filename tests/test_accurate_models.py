@@ -258,7 +258,7 @@ def test_only_the_accurate_models_need_the_package(pretrained_encoder, monkeypat
     Image.fromarray(SMALL).save(tmp_path / "image.png")
     argv = [f"{tmp_path}/image.png", "--nspix=10", f"--out={tmp_path}/out.png"]
     error = fails_with(inference_base_model.main, [*argv, "--base_model_weights=accurate"], capsys)
-    assert '[accurate]: pip install "transformers>=4.56"' in error
+    assert '[accurate]: pip install "transformers>=5.27"' in error
     inference_base_model.main(argv)
     assert (tmp_path / "out.png").exists()
 

@@ -13,7 +13,6 @@ from skimage.data import chelsea
 from torch.utils._pytree import tree_leaves, tree_map
 
 from built_models import weights_of
-from helpers import NEEDS_FULL_GRAPH
 from lib.checkpoints.weights import read_checkpoint
 from lib.files.images import accept_image
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, load_model, slic, superpixels
@@ -127,7 +126,6 @@ def test_a_copy_saves_the_source_with_its_own_weights(layer, tmp_path, name):
 
 
 @pytest.mark.integration
-@NEEDS_FULL_GRAPH
 def test_the_layer_compiles_to_one_graph(layer):
     layer.model.n_iter = 2  # Further iterations repeat the same graph.
     compiled = torch.compile(copy.deepcopy(layer).train(), backend="aot_eager", fullgraph=True)
@@ -203,15 +201,6 @@ def test_all_checks_together_read_once_from_the_device(layer):
         far_device.fetched.clear()
         layer(images.to(far_device.FAR), 12, extra=extra)
         assert far_device.fetched.total() == n_reads
-
-
-def test_an_old_pytorch_is_rejected_on_mps(layer, monkeypatch):
-    class OnMps(torch.Tensor):
-        device = torch.device("mps")
-
-    monkeypatch.setattr(torch, "__version__", torch.torch_version.TorchVersion("2.9.1"))
-    with pytest.raises(InputError, match="mps needs PyTorch"):
-        layer(IMAGES.as_subclass(OnMps), 12)
 
 
 @pytest.mark.slow

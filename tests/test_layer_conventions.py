@@ -11,7 +11,6 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook
 from torch.nn.utils import parameters_to_vector, parametrizations, prune
 
-from helpers import NEEDS_FULL_GRAPH
 from ssn_superpixels import SuperpixelLayer
 
 CAT = torch.tensor(chelsea()).movedim(-1, 0)[None] / 255
@@ -182,7 +181,7 @@ def test_adapters(network, adapt):
 
 @pytest.mark.integration
 @pytest.mark.release
-@pytest.mark.parametrize("build", ["sequential", pytest.param("fast", marks=NEEDS_FULL_GRAPH)], indirect=True)
+@pytest.mark.parametrize("build", ["sequential", "fast"], indirect=True)
 def test_export_with_a_free_batch_size(network):
     program = torch.export.export(network, (IMAGES[:2],), dynamic_shapes=[{0: torch.export.Dim("batch")}])
     exported = program.module()
@@ -192,7 +191,6 @@ def test_export_with_a_free_batch_size(network):
 
 @pytest.mark.integration
 @pytest.mark.release
-@NEEDS_FULL_GRAPH
 def test_a_saved_export_of_the_bare_layer_returns_its_assignment():
     layer, file, batch = SuperpixelLayer.from_checkpoint(), io.BytesIO(), {0: torch.export.Dim("batch")}
     layer.model.n_iter = 1

@@ -121,7 +121,7 @@ def editable(tmp_path_factory):
     """A clone with an edit that prints a line, and a folder with the files of its editable installation."""
     folder = tmp_path_factory.mktemp("editable")
     clone, site = folder / "José's clone", folder / "site"
-    skipped = shutil.ignore_patterns(".git", ".venv", ".tox", ".*cache", "log*", "docs", "tests")
+    skipped = shutil.ignore_patterns(".git", ".venv", ".*cache", "log*", "docs", "tests")
     shutil.copytree(REPO_ROOT, clone, ignore=skipped)
     program = "import hatchling.build; print(hatchling.build.build_editable('..'))"
     (wheel,) = run_in_new_interpreter(["-c", program], clone)
@@ -285,7 +285,6 @@ def test_a_checkout_needs_what_the_package_needs():
     files = [(REPO_ROOT / f"requirements{name}.txt").read_text() for name in ("", "-demo", "-dev")]
     needed = [set(re.findall(r"^\w.*", text, re.MULTILINE)) for text in files]
     assert {*project["dependencies"]} <= needed[0] <= packaged <= set().union(*needed)
-    assert [text for text in needed[0] if text.startswith("torch")] == ["torch>=2.6"]  # macOS 13 has 2.11.
     assert not [text for text in packaged if not re.fullmatch(r"[\w-]+(\[.*])?>=[\d.]+(; .*)?", text)]
 
 

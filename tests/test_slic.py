@@ -5,7 +5,7 @@ import slic_reference as reference
 import torch
 import torch.nn.functional as F
 
-from helpers import NEEDS_FULL_GRAPH, SHAPES_AND_COUNTS
+from helpers import SHAPES_AND_COUNTS
 from lib.cell_grid import CellGrid, compute_grid_shape
 from lib.runtime.defaults import DISTANCES
 from lib.slic import slic, slic_labels
@@ -18,7 +18,6 @@ def make_features(shape, *, batch=2, channels=4, dtype=torch.float64):
 @pytest.mark.integration
 @pytest.mark.release
 @pytest.mark.parametrize("is_masked", [False, True])
-@NEEDS_FULL_GRAPH
 def test_a_program_with_the_clustering_in_it_can_be_compiled(is_masked):
     def reconstruct(features, mask):
         return slic(features, 12, n_iter=2, mask=mask).reconstruct(features)

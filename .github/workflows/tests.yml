@@ -11,7 +11,6 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.12"]
     runs-on: ${{ matrix.os }}
     # Tests of locks and limits need POSIX. On Windows, failures are shown but do not count.
     continue-on-error: ${{ matrix.os == 'windows-latest' }}
@@ -26,7 +25,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: requirements*.txt
       - run: pip install -r requirements.txt -e .
@@ -43,15 +42,15 @@ jobs:
         run: pip install "$GITHUB_WORKSPACE" && ssn-superpixels --nspix 100 --out cat.png
         working-directory: ${{ runner.temp }}
 
-  versions:
-    strategy:
-      fail-fast: false
-      matrix:
-        environment: [oldest, newest]
+  full_suite:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     env:
-      UV_TORCH_BACKEND: cpu
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v6
-      - run: pip install uv && uvx tox -e ${{ matrix.environment }}
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: pip install -r requirements-dev.txt
+      - run: python -m pytest -m "" --no_shortcuts

@@ -117,7 +117,7 @@ class Parser(argparse.ArgumentParser):
     ) -> None:
         if examples:
             description = "examples:\n" + "".join(f"  {each}\n" for each in examples) + f"\n{description}"
-        prog = prog or Path(sys.argv[0]).name  # From Python 3.14 on, the default may include "python -m".
+        prog = prog or Path(sys.argv[0]).name  # The default may include "python -m".
         super().__init__(
             prog, f"%(prog)s {usage}", description, formatter_class=_HelpFormatter, allow_abbrev=False
         )

@@ -273,8 +273,8 @@ def renumber(labels: np.ndarray) -> np.ndarray:
         occurs = np.bincount(shifted.ravel()) > 0
         occurs[0] = False
         return (np.cumsum(occurs) + VOID)[shifted]
-    numbers, labels_flat = np.unique(labels, return_inverse=True)
-    return labels_flat.reshape(labels.shape) - int(numbers[0] == VOID)  # Before NumPy 2, the inverse is flat.
+    numbers, ranks = np.unique(labels, return_inverse=True)
+    return ranks - int(numbers[0] == VOID)
 
 
 def channels_first(channels: np.ndarray) -> Tensor:

@@ -51,9 +51,9 @@ def usable_workers(n_workers: int) -> int:
         text = f"there is no free shared memory, so `n_workers` is ignored; {MORE_SHARED_MEMORY}"
         log_once(logger, "shared memory", text)
         return 0
-    n_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    n_cores = os.process_cpu_count() or 1
     n_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    return min(n_workers, math.ceil((n_cores or 1) / n_local_ranks))
+    return min(n_workers, math.ceil(n_cores / n_local_ranks))
 
 
 def _start_worker(max_image_pixels: int | None, worker_idx: int) -> None:

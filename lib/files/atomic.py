@@ -172,8 +172,3 @@ def locked(path: Path, *, wait: bool = False) -> Iterator[bool]:
             with suppress(OSError):  # Windows, where the file stays
                 path.unlink()
             lock.release()
-
-
-def real_path(path: Path) -> Path:
-    """Return the path with links resolved. On Python 3.11, `Path.resolve` fails on circular links."""
-    return Path(os.path.realpath(path))

@@ -25,7 +25,7 @@ def to_seconds(value: str | float | None, unit: str) -> float:
     """Return a time in a unit such as "ms" or "Minutes" in seconds, or NaN if either is unknown."""
     try:
         return float(str(value)) * _SECONDS[re.sub(r"(?<=..)s$", "", _normalize(str(unit)))]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return math.nan
 
 

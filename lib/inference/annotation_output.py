@@ -19,7 +19,7 @@ def read_joined(path: Path) -> dict[str, str]:
     """Return the part of each image in a COCO file; nothing if it is missing or has another format."""
     try:
         return split_coco(path.read_bytes())
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return {}
 
 

@@ -100,7 +100,7 @@ def _add_rows(table: np.ndarray, columns: Sequence[np.ndarray], *, n_keys: int) 
     rows = np.concatenate([table, np.stack(columns, axis=1).astype(np.int64)])
     keys, idx = np.unique(rows[:, :n_keys], axis=0, return_inverse=True)
     sums = np.zeros((len(keys), rows.shape[1] - n_keys), np.int64)
-    np.add.at(sums, idx.ravel(), rows[:, n_keys:])  # flat before NumPy 2.1
+    np.add.at(sums, idx, rows[:, n_keys:])
     return np.concatenate([keys, sums], axis=1)
 
 

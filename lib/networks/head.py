@@ -151,7 +151,7 @@ def _load_encoder(name: str, device: torch.device) -> nn.Module:
         # Neither the default device nor the random generator of the caller is involved.
         with torch.device("cpu"), torch.random.fork_rng(devices=[]):
             encoder = find_encoder(name)()
-    except (InputError, RunError):
+    except InputError, RunError:
         raise
     except Exception as error:  # The libraries of an encoder fail in many ways, often as they import others.
         raise RunError(f"cannot load the encoder {name} ({describe_cause(error)})") from error

@@ -18,7 +18,7 @@ from lib.runtime.errors import InputError, RunError, need
 from lib.runtime.hub import download_weights
 
 _PREFIX = "vision_encoder.backbone."  # of the encoder's weights in a checkpoint of SAM 2.1
-_INSTALL = 'the accurate models need the extra [accurate]: pip install "transformers>=4.56"; or use fast'
+_INSTALL = 'the accurate models need the extra [accurate]: pip install "transformers>=5.27"; or use fast'
 
 
 @register_architecture(DEFAULT_ENCODER, is_encoder=True)

@@ -11,7 +11,6 @@ from pathlib import Path
 import numpy as np
 from scipy.ndimage import distance_transform_edt
 
-from lib.files.atomic import real_path
 from lib.files.images import check_header
 from lib.files.pairing.kinds import FRAME_OR_EXTRA_WORD, words_of
 from lib.files.pairing.listing import list_folders, list_visible
@@ -151,7 +150,7 @@ def find_flow_files(
     In a single folder, the names of files or subfolders identify the backward flow, if there is any. If a
     folder holds the files of several videos, `video` selects its own. Raises `InputError` without any flow.
     """
-    if backward is None or real_path(forward) == real_path(backward):
+    if backward is None or forward.resolve() == backward.resolve():
         subfolders = direction_folders(forward)
         if subfolders:
             return find_flow_files(*subfolders, video=video)

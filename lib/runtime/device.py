@@ -28,22 +28,16 @@ _CPU_FLAGS = r"\b(avx512_bf16|amx_bf16|bf16)\b"  # of x86, x86 and Arm, in /proc
 
 _MAPPED_BYTES = 2**32  # a tensor of this size lies in a temporary file
 
-# Earlier versions silently compute wrong convolutions and averages of sliced tensors on MPS (PyTorch issues
-# 174345, 180984 and 192212).
-_MIN_MPS_VERSION = "2.14"
-
 _CPU = torch.device("cpu")
 
 _lock = threading.Lock()  # of all settings and watches
 _n_blocks = 0  # open blocks of `full_precision`, in all threads
 _callers = ExitStack()  # restores the settings of the caller, in reverse order
 
-# PyTorch 2.9 added a tree of `fp32_precision` switches, in which "none" inherits the value of the parent.
+# PyTorch has a tree of `fp32_precision` switches, in which "none" inherits the value of the parent.
 # Parents come first here. The parent of the oneDNN switches has no attribute of its own that can be set.
-_SWITCHES: list[Any] = []
-if hasattr(cuda.matmul, "fp32_precision"):
-    _onednn = type(mkldnn.conv)("mkldnn", "all")
-    _SWITCHES = [torch.backends, cudnn, _onednn, cuda.matmul, mkldnn.matmul, mkldnn.conv]
+_ONEDNN = type(mkldnn.conv)("mkldnn", "all")
+_SWITCHES: list[Any] = [torch.backends, cudnn, _ONEDNN, cuda.matmul, mkldnn.matmul, mkldnn.conv]
 
 
 def is_discrete_gpu(device: torch.device | str) -> bool:
@@ -97,7 +91,7 @@ def full_precision(device: torch.device) -> Iterator[None]:
             yield
         return
     with _lock:
-        is_default = _SWITCHES and mkldnn.matmul.fp32_precision == mkldnn.conv.fp32_precision == "none"
+        is_default = mkldnn.matmul.fp32_precision == mkldnn.conv.fp32_precision == "none"
         overrides = _n_blocks > 0 or device.type != "cpu" or not is_default
         if overrides and _n_blocks == 0:
             _override_precision()
@@ -133,9 +127,6 @@ def _override_precision() -> None:
     _callers.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
     torch.set_float32_matmul_precision("highest")  # PyTorch raises an error if its two interfaces disagree
     override(cudnn, "benchmark", False)
-    if not _SWITCHES:
-        override(cudnn, "allow_tf32", False)
-        return
     cudnn.fp32_precision = "ieee"
     if cudnn.conv.fp32_precision != "ieee":  # its default follows the parent, and could not be written back
         override(cudnn.conv, "fp32_precision", "ieee")
@@ -177,17 +168,7 @@ def resolve_device(name: str) -> torch.device:
             advice = "if the error returns, hide the GPU with CUDA_VISIBLE_DEVICES=-1"
             logger.warning("%s, so the CPU is used; %s", problem, advice)
             return torch.device("cpu")
-    check_device(device)
     return torch.device(device.type, idx)
-
-
-def check_device(device: torch.device | str) -> None:
-    """Raise an InputError if this version of PyTorch gives wrong results on a device."""
-    if torch.device(device).type == "mps" and torch.__version__ < _MIN_MPS_VERSION:  # compares versions
-        found = (
-            f"mps needs PyTorch {_MIN_MPS_VERSION} or later, because {torch.__version__} gives wrong results"
-        )
-        raise InputError(f"{found} on it; upgrade PyTorch, or use cpu", parameter="device")
 
 
 def to_device(values: np.ndarray | Tensor, device: torch.device | str) -> Tensor:

@@ -28,5 +28,5 @@ def to_count(n_spixels: Any, parameter: str = "n_spixels") -> int:
     """Return a number of superpixels as an `int`. As in scikit-image, a fraction is rounded down."""
     try:
         return index(int(n_spixels))  # `index` makes a symbol of `torch.compile` concrete.
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise InputError(f"must be a finite number, got {n_spixels!r:.60}", parameter=parameter) from None

@@ -10,7 +10,7 @@ import pytest
 import tifffile
 from PIL import Image
 
-from helpers import NEEDS_AVIF, insert_png_chunk, make_quadrants, show_file, to_rgb_array
+from helpers import insert_png_chunk, make_quadrants, show_file, to_rgb_array
 from lib.files import tiff
 from lib.files.images import (
     ImageReader,
@@ -183,7 +183,7 @@ def test_arrays_in_memory():
     ("name", "options"),
     [
         ("a.jpg", {"quality": 60}),
-        pytest.param("a.avif", {}, marks=NEEDS_AVIF),
+        ("a.avif", {}),
         ("a.webp", {}),
         ("a.webp", {"lossless": True}),
         ("a.tif", {"compression": "jpeg"}),

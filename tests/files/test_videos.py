@@ -8,7 +8,7 @@ import pytest
 import tifffile
 from PIL import Image
 
-from helpers import NEEDS_AVIF, make_quadrants, write_video
+from helpers import make_quadrants, write_video
 from lib.files.images import ImageReader
 from lib.files.pairing.sequences import list_in_order
 from lib.files.videos import FRAME_SUFFIXES, open_video
@@ -294,7 +294,6 @@ def test_frames_of_16_bits_have_one_range(tmp_path):
     assert {int(np.median(frame)) for frame in open_video(tmp_path, reader=reader).read()} == {242}
 
 
-@NEEDS_AVIF
 def test_the_moving_part_of_an_avif_file(av, tmp_path):
     """Its first stream is a still picture."""
     first, *others = [Image.fromarray(np.full((48, 64, 3), grey, np.uint8)) for grey in (10, 90, 170, 250)]

@@ -114,7 +114,6 @@ def test_features_are_not_upsampled(reduce):
 
 @pytest.mark.integration
 @pytest.mark.release
-@pytest.mark.skipif(torch.__version__ < "2.10", reason="fullgraph needs data-dependent shapes")
 def test_one_compiled_graph_serves_many_sizes():
     def smooth(features, labels):
         return unpool(pool(features, labels, N_SPIXELS, reduce="max"), labels, features.shape[2:])

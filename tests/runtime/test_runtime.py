@@ -12,7 +12,6 @@ from unittest.mock import Mock, patch
 import pytest
 import torch
 from torch import backends
-from torch.torch_version import TorchVersion
 
 from helpers import make_quadrants
 from lib import cli
@@ -26,9 +25,6 @@ from programs import run_python
 from ssn_superpixels import Segmenter, shipped_weights
 
 CPU = torch.device("cpu")
-
-
-needs_switches = pytest.mark.skipif(not hasattr(backends, "fp32_precision"), reason="needs PyTorch 2.9")
 
 
 def test_full_precision_holds_until_the_last_block_ends():
@@ -47,7 +43,6 @@ def test_full_precision_holds_until_the_last_block_ends():
 
 
 @pytest.mark.integration
-@needs_switches
 @pytest.mark.skipif(sys.platform != "linux", reason="forks, because PyTorch cannot reset its switches")
 def test_full_precision_leaves_no_trace_in_the_switches():
     run_python([Path(__file__).with_name("precision_program.py")], cli.REPO_ROOT, cli.REPO_ROOT)
@@ -148,10 +143,6 @@ def test_a_gpu_that_cannot_compute_is_not_used(function, reason, monkeypatch, ca
 
 def test_mps_is_accepted_where_it_exists(monkeypatch):
     monkeypatch.setattr(backends.mps, "is_available", lambda: True)
-    monkeypatch.setattr(torch, "__version__", TorchVersion("2.9.1"))
-    with pytest.raises(InputError, match=r"mps needs PyTorch 2\.14 or later, because 2\.9\.1"):
-        resolve_device("mps")
-    monkeypatch.setattr(torch, "__version__", TorchVersion("2.14.0"))
     assert resolve_device("mps") == torch.device("mps", 0)
     monkeypatch.setattr(backends.mps, "is_available", lambda: False)
     with pytest.raises(InputError, match="this machine has 0 MPS devices"):
