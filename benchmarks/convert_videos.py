@@ -60,7 +60,7 @@ class Video(NamedTuple):
             masks = [stack.enter_context(Image.open(file)) for file in self.masks[idx]]
             return self.decode(*masks).astype(np.uint8)
 
-    def shorten(self, n_frames: int | None) -> "Video":
+    def shorten(self, n_frames: int | None) -> Video:
         """Return the first frames with their masks; all of them for None."""
         frames = self.frames[:n_frames]
         return self._replace(

@@ -399,7 +399,7 @@ def _frame_object(mask: np.ndarray) -> tuple[slice, ...]:
     zoom = min(DETAIL_SIZE * max((last - first) / PANEL_SHAPE), *np.divide(mask.shape, PANEL_SHAPE))
     size = np.multiply(zoom, PANEL_SHAPE).astype(int)
     corner = ((first + last - size) / 2).astype(int).clip(0, mask.shape - size)
-    return tuple(map(slice, corner, corner + size))
+    return tuple(map(slice, corner, corner + size, strict=True))
 
 
 def _mean_per_pixel(labels: np.ndarray, values: np.ndarray) -> np.ndarray:

@@ -5,8 +5,6 @@ in lib/inference/video_files.py. The modules for videos, flow and extra channels
 used, so that a plain image does not wait for them.
 """
 
-from __future__ import annotations
-
 import argparse
 import glob
 import logging
@@ -16,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn
 
 from PIL import ImageColor
 
@@ -57,8 +55,6 @@ if TYPE_CHECKING:
     from lib.optflow.settings import FlowSettings, FrameGap
 
 logger = logging.getLogger(__name__)
-
-Options = TypeVar("Options", bound=RunOptions)
 
 
 def _rgb_color(text: str) -> tuple[int, ...]:
@@ -537,7 +533,7 @@ def _split_focus(parser: Parser, values: Sequence[str]) -> tuple[list[str], list
     return paths, points
 
 
-def _read_options(args: argparse.Namespace, options: type[Options]) -> Options:
+def _read_options[Options: RunOptions](args: argparse.Namespace, options: type[Options]) -> Options:
     return options(**{field.name: getattr(args, field.name) for field in fields(options)})
 
 

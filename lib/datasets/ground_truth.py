@@ -65,7 +65,7 @@ def check_mask_sizes(*datasets: FileDataset) -> None:
 
 def has_objects(dataset: FileDataset) -> bool:
     """Return True if any annotation has two labels. Otherwise, all superpixels have a perfect score."""
-    images = map(dataset.read, dataset.image_files, dataset.label_files)
+    images = map(dataset.read, dataset.image_files, dataset.label_files, strict=True)
     return any(_has_two_labels(labels) for image in images for labels in image.annotations)
 
 
@@ -159,7 +159,7 @@ def _resolving_area(labels: np.ndarray, is_object: np.ndarray) -> float:
     if len(areas) == 0:
         return labels.size
     typical_area = areas[np.searchsorted(areas.cumsum(), areas.sum() / 2)]  # the median over their pixels
-    return float(min(labels.size / (_SPIXELS_PER_OBJECT * len(areas)), _MAX_RELATIVE_AREA * typical_area))
+    return min(labels.size / (_SPIXELS_PER_OBJECT * len(areas)), _MAX_RELATIVE_AREA * float(typical_area))
 
 
 def _are_samples(
@@ -203,7 +203,7 @@ def _resemble_surroundings(
     is_uniform = spreads.sum(axis=0) < _MAX_PLACED_RATIO * planes.std(axis=(1, 2)).sum()
     limits = spreads * np.where(is_uniform | avoid_edges, _MAX_PLACED_CONTRAST, _MAX_CONTRAST)
     is_alike = (np.abs(contrasts) <= limits).all(axis=0)
-    return 2 * np.count_nonzero(np.isin(shapes, numbers[is_alike])) > np.count_nonzero(shapes)
+    return bool(2 * np.count_nonzero(np.isin(shapes, numbers[is_alike])) > np.count_nonzero(shapes))
 
 
 def _are_strokes(is_object: np.ndarray) -> bool:

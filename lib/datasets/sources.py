@@ -26,14 +26,14 @@ class Sources(NamedTuple):
     reader: ImageReader = DEFAULT_READER
     mask: Any = None  # a sequence of `Label`, a TIFF file that `has_windows`, or an array
     extra: Any = None  # `ChannelFiles`, a source of flow, or an array
-    within: Sequence["Label"] = ()
-    focus: Sequence["Label"] = ()
+    within: Sequence[Label] = ()
+    focus: Sequence[Label] = ()
     points: Sequence[tuple[float, float]] = ()  # (x, y) on objects in focus, instead of `focus`
     needs_focus: bool = False  # True if an empty focus map is an error
     bands: dict[int, np.ndarray] | None = None  # of a file that has already been read
     window: Region | None = None  # of the files; by default, they are read whole
 
-    def crop(self, region: Region) -> "Sources":
+    def crop(self, region: Region) -> Sources:
         """Return the sources of a region, without reading. A cluster then gets only that part of an array."""
         arrays = {name: each[region] for name, each in self._asdict().items() if hasattr(each, "shape")}
         bands = self.bands and {band: values[region] for band, values in self.bands.items()}
@@ -76,7 +76,7 @@ def read_inputs(sources: Sources, *, with_bands: bool = False) -> Inputs:
 
 
 def measure_channels(
-    extras: Sequence["ChannelFiles"], reader: ImageReader = DEFAULT_READER
+    extras: Sequence[ChannelFiles], reader: ImageReader = DEFAULT_READER
 ) -> tuple[list[float], list[float]]:
     """Return the mean and standard deviation of each extra channel over the valid pixels of all images.
 

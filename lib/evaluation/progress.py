@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Generator, Iterable
 from datetime import timedelta
-from typing import TypeVar
 
 from tqdm import tqdm
 
@@ -15,12 +14,10 @@ logger = logging.getLogger(__name__)
 
 LOG_SECONDS = 60  # between two log lines
 
-Item = TypeVar("Item")
 
-
-def show_progress(
+def show_progress[Item](
     items: Iterable[Item], total: int, title: str, unit: str, n_done: int = 0
-) -> Generator[Item, None, None]:
+) -> Generator[Item]:
     """Yield the items of a dataset that remain after the first `n_done`, and show how many are finished."""
     start = last_line = time.monotonic()
     with tqdm(total=total, initial=n_done, desc=title, unit=unit, disable=hides_progress()) as bar:

@@ -132,7 +132,7 @@ def _count_threads(runs: Sequence[Run], dataset: Any, device: torch.device, max_
 
 def _map_images(
     score: Callable[[int], Entry], indices: Sequence[int], n_timed: int, n_threads: int
-) -> Generator[Entry, None, None]:
+) -> Generator[Entry]:
     """Score the timed images one at a time, and then the others in threads."""
     yield from (score(idx) for idx in indices if idx < n_timed)
     others = [idx for idx in indices if idx >= n_timed]

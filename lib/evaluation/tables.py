@@ -165,7 +165,7 @@ def _summarize_run(rows: Sequence[Row], video: str) -> Row:
         summary[metric.name] = mean(row[metric.name] for row in rows)
     for metric in present:
         pick = np.fmin if metric.higher_is_better else np.fmax  # Both functions ignore NaN.
-        worst = [pick.reduce([row[metric.name] for row in image]) for image in images]
+        worst = [float(pick.reduce([row[metric.name] for row in image])) for image in images]
         summary[f"{metric.name}_worst"] = mean(worst)
     return summary
 

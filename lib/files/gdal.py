@@ -80,7 +80,7 @@ def is_geotiff(path: Path) -> bool:
 
 
 def read_by_gdal(
-    path: Path, bands: Bands | None, tags: "TiffTags", *, whole: bool, window: Region | None = None
+    path: Path, bands: Bands | None, tags: TiffTags, *, whole: bool, window: Region | None = None
 ) -> StoredImage | None:
     """Read a TIFF file with a georeference, nodata or a mask; None for others, and without rasterio."""
     if find_spec("rasterio") is None:
@@ -186,7 +186,7 @@ def import_rasterio() -> ModuleType:
 
 
 @contextmanager
-def open_raster(path: Path) -> Iterator["DatasetReader"]:
+def open_raster(path: Path) -> Iterator[DatasetReader]:
     """Open an image with GDAL; errors in the block name it."""
     rasterio = import_rasterio()
     with named_errors(path, "image"):
@@ -198,7 +198,7 @@ def open_raster(path: Path) -> Iterator["DatasetReader"]:
             yield file
 
 
-def georeference_of(file: "DatasetReader") -> Georeference:
+def georeference_of(file: DatasetReader) -> Georeference:
     if file.gcps[0]:
         text = (
             "%s is georeferenced only by ground control points, which are ignored; convert it with gdalwarp"
@@ -207,7 +207,7 @@ def georeference_of(file: "DatasetReader") -> Georeference:
     return Georeference(file.crs.to_wkt() if file.crs else None, tuple(file.transform)[:6])
 
 
-def _roles(file: "DatasetReader") -> tuple[list[int], list[int], int | None]:
+def _roles(file: DatasetReader) -> tuple[list[int], list[int], int | None]:
     """Return the bands of data; red, green and blue, if the file names all three; and opacity."""
     by_name = {color.name: band for band, color in enumerate(file.colorinterp, start=1)}
     opacity = by_name.get("alpha")
@@ -231,7 +231,7 @@ def merge_band_masks(values: np.ndarray, is_empty: np.ndarray, *, is_color: bool
     return is_masked
 
 
-def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | None = None) -> StoredImage:
+def read_colors(file: DatasetReader, bands: Bands | None, window: Region | None = None) -> StoredImage:
     """Read gray values or colors with their alpha channel, masked where there is no data."""
     check_bands(bands, file.count)
     data, colors, opacity = _roles(file)
@@ -259,7 +259,7 @@ def read_colors(file: "DatasetReader", bands: Bands | None, window: Region | Non
     return StoredImage(pixels, has_opacity=has_opacity, has_colors=list(chosen) == colors, alpha_band=opacity)
 
 
-def _read_all(file: "DatasetReader", window: Region | None) -> StoredImage:
+def _read_all(file: DatasetReader, window: Region | None) -> StoredImage:
     """Read all bands. Red, green and blue are one color, which is nodata only where all three are."""
     part, (_, colors, alpha_band) = _to_window(window), _roles(file)
     is_empty, is_color = file.read_masks(window=part) == 0, np.isin(file.indexes, colors)

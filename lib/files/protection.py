@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from lib.files.atomic import name_failed_write, write_beside
 from lib.files.seals import SUPERPIXELS, checksum, is_sealed, seal, seal_file_of
@@ -19,7 +19,7 @@ from lib.runtime.errors import InputError
 
 logger = logging.getLogger(__name__)
 
-Stage: TypeAlias = Callable[[Path], AbstractContextManager[Path]]  # yields a temporary file for an output
+type Stage = Callable[[Path], AbstractContextManager[Path]]  # yields a temporary file for an output
 
 
 class Output(NamedTuple):

@@ -222,7 +222,7 @@ def _decode_window(page: TiffPage, window: Region) -> np.ndarray:
     start, stop = np.transpose([(each.start, each.stop) for each in window])
     first, end, grid = start // sides, -(-stop // sides), -(-np.array((height, width)) // sides)
     pixels = np.zeros((*(end - first) * sides, n_planes, n_samples), page.dtype)
-    for plane, *cell in product(range(n_planes), *map(range, first, end)):
+    for plane, *cell in product(range(n_planes), *map(range, first, end, strict=True)):
         idx = int(np.ravel_multi_index((plane, *cell), (n_planes, *grid)))
         page.parent.filehandle.seek(page.dataoffsets[idx])
         content = page.parent.filehandle.read(page.databytecounts[idx])
@@ -230,7 +230,7 @@ def _decode_window(page: TiffPage, window: Region) -> np.ndarray:
         if block is not None:  # Scanners omit empty tiles.
             top, left = (cell - first) * sides
             pixels[top : top + block.shape[1], left : left + block.shape[2], plane] = block[0]
-    rows, cols = map(slice, start - first * sides, stop - first * sides)
+    rows, cols = map(slice, start - first * sides, stop - first * sides, strict=True)
     return pixels[rows, cols].reshape(*stop - start, -1)
 
 

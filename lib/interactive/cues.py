@@ -199,7 +199,7 @@ def assign_bins(logits: Tensor) -> Tensor:
 
 
 def _log_ratio(values: np.ndarray | float, typical: float) -> np.ndarray:
-    return np.minimum(np.log(values / typical + _MIN_RATIO), _FAR)
+    return np.minimum(np.log(np.asarray(values) / typical + _MIN_RATIO), _FAR)
 
 
 def _compare(values: np.ndarray, reference: np.ndarray, typical: float) -> np.ndarray:

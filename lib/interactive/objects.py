@@ -37,7 +37,7 @@ class EditedLabels(NamedTuple):
 
     def split(
         self, image: ClickedImage, point: Point, label: int, spixels: np.ndarray, corner: Point = (0, 0)
-    ) -> "EditedLabels":
+    ) -> EditedLabels:
         """Give a label to a part of the object under a point, and to nothing else.
 
         The click network selects whatever moves together, so its choice of a part may be a dot. The part
@@ -47,7 +47,7 @@ class EditedLabels(NamedTuple):
         is_part = is_owned & ((clicked.labels == label) | (spixels == spixels[point]))
         return clicked._replace(labels=np.where(is_part, label, self.labels).astype(self.labels.dtype))
 
-    def click(self, image: ClickedImage, point: Point, label: int, corner: Point = (0, 0)) -> "EditedLabels":
+    def click(self, image: ClickedImage, point: Point, label: int, corner: Point = (0, 0)) -> EditedLabels:
         """Give a label to a point, and to what the click network selects with it.
 
         A click with the label 0 only shrinks the object under it. Any other one only extends its own object:
@@ -87,7 +87,7 @@ class EditedLabels(NamedTuple):
             labels[flood((mask & (labels == 0)) | is_taken, point)] = label
         return result
 
-    def paint(self, mask: np.ndarray, label: int) -> "EditedLabels":
+    def paint(self, mask: np.ndarray, label: int) -> EditedLabels:
         """Give a label to the pixels of a mask. Later clicks correct the result as they would a given map."""
         if np.all(self.labels[mask] == label):
             return self

@@ -122,7 +122,7 @@ class Window(NamedTuple):
     top: int
     image_height: int
 
-    def reduced(self, factor: int) -> "Window":
+    def reduced(self, factor: int) -> Window:
         """Return the same strip after downsampling the image by `factor`, which must divide `top`."""
         return Window(self.top // factor, -(-self.image_height // factor))
 

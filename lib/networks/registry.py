@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,6 @@ from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-Network = TypeVar("Network", bound=Callable[..., nn.Module])
 
 # Each entry builds a feature network from the settings of a model. The network maps the input channels and a
 # `Window` to its learned features, followed by the input channels.
@@ -35,7 +34,7 @@ FUSION_ARCHITECTURES: dict[str, Callable[[int, int, int], nn.Module]] = {}
 ENCODERS: dict[str, type[nn.Module]] = {}
 
 
-def register_architecture(
+def register_architecture[Network: Callable[..., nn.Module]](
     name: str, *, is_fusion: bool = False, is_encoder: bool = False
 ) -> Callable[[Network], Network]:
     """Return a class decorator that registers a feature network, a fusion network or an encoder by name.

@@ -62,7 +62,7 @@ class FlowArchive:
         self.n_frames, self.frame_shape = shape[0] + 1, shape[1:3]
         self._n_entries, self._backward_start = shape[0], 1
 
-    def for_video(self, name: str, n_frames: int, files: Sequence[Path] = ()) -> "FlowArchive":
+    def for_video(self, name: str, n_frames: int, files: Sequence[Path] = ()) -> FlowArchive:
         """Return the flow of a video, which may have `files`; raise `InputError` if it has another length."""
         if n_frames == self.n_frames:
             return self

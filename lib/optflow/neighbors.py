@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from model import SuperpixelModel
 
 
-def accept_neighbors(inputs: Inputs, neighbors: Sequence[Any], model: "SuperpixelModel") -> FrameFlow:
+def accept_neighbors(inputs: Inputs, neighbors: Sequence[Any], model: SuperpixelModel) -> FrameFlow:
     """Return the flow of a frame with its neighbors. Missing flow is estimated as in the command."""
     image, value_range = inputs.image, inputs.value_range
     previous, following = adjacent = _check_neighbors(inputs, neighbors)

@@ -37,7 +37,7 @@ class FlowSettings(NamedTuple):
 
 
 def choose_flow_settings(
-    model: "SuperpixelModel",
+    model: SuperpixelModel,
     paths: Sequence[Path | str] = (),
     method: str | None = None,
     frame_gap: FrameGap = 1,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, takewhile
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -33,8 +33,6 @@ from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper
 
-T = TypeVar("T")
-
 MAX_COPIES = 32  # frames that are searched for the ends of a pause; a longer one is a still scene
 _MARGIN = 3  # frames around a window that stay cached, because threads do not read in exact order
 
@@ -45,7 +43,7 @@ class FrameCache:
     def __init__(self) -> None:
         self._entries: dict[tuple[object, int, Hashable], tuple[Lock, list[Any]]] = {}
 
-    def get(self, video: object, idx: int, kind: Hashable, compute: Callable[[], T]) -> T:
+    def get[T](self, video: object, idx: int, kind: Hashable, compute: Callable[[], T]) -> T:
         """Return a result for a frame. If several threads need it, only one computes it."""
         lock, results = self._entries.setdefault((video, idx, kind), (Lock(), []))
         with lock:

@@ -36,7 +36,7 @@ class _Preview:
     share_without: float  # of the pixels: void, or in no object
 
     @classmethod
-    def of(cls, image: SegmentedImage) -> "_Preview":
+    def of(cls, image: SegmentedImage) -> _Preview:
         labels = image.annotations[0]
         scale = _SIDE / max(labels.shape)
         height, width = (max(1, round(side * scale)) for side in labels.shape)

@@ -108,7 +108,7 @@ class Area(NamedTuple):
         """Number of pixels in the mask, or in the image if it has none."""
         return math.prod(self.shape) if self.mask is None else int(np.count_nonzero(self.mask))
 
-    def downsample(self, factor: int) -> "Area":
+    def downsample(self, factor: int) -> Area:
         """Return the area in the downsampled image."""
         shape = math.ceil(self.shape[0] / factor), math.ceil(self.shape[1] / factor)
         return Area(shape, None if self.mask is None else downsample_mask(self.mask, factor))

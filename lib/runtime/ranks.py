@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from lib.runtime.errors import OtherRankError, RunError
 from lib.runtime.signals import Stop
@@ -20,7 +20,6 @@ from lib.runtime.signals import Stop
 if TYPE_CHECKING:
     from torch import nn
 
-T = TypeVar("T")
 
 exit_status = 1  # of this process, for `joined_ranks`; stays 1 if an error ends it with a traceback
 
@@ -90,7 +89,7 @@ def is_first_rank() -> bool:
     return rank() == 0
 
 
-def gather(function: Callable[[], T]) -> list[T]:
+def gather[T](function: Callable[[], T]) -> list[T]:
     """Call a function on every rank, wait for all ranks, and return the results of all.
 
     A rank on which the function fails raises its error, and the others an `OtherRankError`. All raise `Stop`
@@ -120,20 +119,20 @@ def gather(function: Callable[[], T]) -> list[T]:
     return list(values)
 
 
-def together(function: Callable[[], T]) -> T:
+def together[T](function: Callable[[], T]) -> T:
     """Call a function on every rank as `gather` does, but return the result of this rank alone."""
     results: list[T] = []
     gather(lambda: results.append(function()))
     return results[0]
 
 
-def on_first_rank(function: Callable[[], T]) -> T:
+def on_first_rank[T](function: Callable[[], T]) -> T:
     """Call a function on rank 0 only; return its result on all ranks. Raises the errors of `gather`."""
     results: list[Any] = gather(lambda: function() if is_first_rank() else None)
     return results[0]
 
 
-def data_parallel(model: "nn.Module") -> "nn.Module":
+def data_parallel(model: nn.Module) -> nn.Module:
     """Wrap a model so that its gradients are means over the ranks.
 
     On a GPU, batch norm uses the batches of all ranks. PyTorch has no such layer for the CPU: there, each

@@ -11,13 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
-
-Output = TypeVar("Output")
 
 _MAX_BYTES = 2**30  # that are kept for one image; later calls on a very large image are not stored
 
@@ -37,7 +35,7 @@ class NetworkCache:
         self._checksums: dict[nn.Module, str] = {}
 
     @contextmanager
-    def for_image(self, *, is_shared: bool = True) -> Iterator["ImageOutputs"]:
+    def for_image(self, *, is_shared: bool = True) -> Iterator[ImageOutputs]:
         """Keep the outputs of `run_once` in this block and thread, if several models share the image."""
         outputs = ImageOutputs(self)
         token = _current.set(outputs if is_shared else None)
@@ -73,7 +71,7 @@ class ImageOutputs:
         self._cache, self._n_bytes = cache, 0
         self._calls: dict[Hashable, list[_Call]] = defaultdict(list)
 
-    def run(self, network: Callable[..., Output], inputs: tuple[Any, ...]) -> Output:
+    def run[Output](self, network: Callable[..., Output], inputs: tuple[Any, ...]) -> Output:
         """Return the output of an earlier call with equal weights and inputs, or else call the network."""
         start, device = time.perf_counter(), inputs[0].device
         module: Any = getattr(network, "__self__", network)
@@ -100,7 +98,7 @@ class ImageOutputs:
 _current: ContextVar[ImageOutputs | None] = ContextVar("outputs", default=None)
 
 
-def run_once(network: Callable[..., Output], *inputs: Any) -> Output:
+def run_once[Output](network: Callable[..., Output], *inputs: Any) -> Output:
     """Call a module or one of its methods, unless the output is known. The first input must be a tensor.
 
     Other models may get the same output, so neither it nor the inputs may be changed in place.
@@ -116,5 +114,5 @@ def _are_equal(first: Any, second: Any) -> bool:
     if isinstance(first, Tensor):
         return (first.dtype, first.device) == (second.dtype, second.device) and first.equal(second)
     if isinstance(first, tuple | list):
-        return len(first) == len(second) and all(map(_are_equal, first, second))
+        return len(first) == len(second) and all(map(_are_equal, first, second, strict=True))
     return bool(first == second)

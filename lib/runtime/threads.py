@@ -11,13 +11,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from threading import Lock
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 
 from lib.runtime.device import is_discrete_gpu
 
-Mapper: TypeAlias = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]  # like `map`
+type Mapper = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]  # like `map`
 
 _MAX_THREADS = 8  # They keep a GPU busy while the CPU reads, merges and writes.
 _MAX_PIXELS = 2**25  # in all images that are in progress, which limits the memory

@@ -65,7 +65,7 @@ def train_on_streams(
     for step in range(1, n_steps + 1):
         stop_flag.raise_if_set()
         network.zero_grad()
-        for idx in rng.choice(len(streams), recipe.batch_size, replace=False):
+        for idx in rng.choice(len(streams), recipe.batch_size, replace=False).tolist():
             terms = next(streams[idx])
             loss = torch.stack([term_weights[name] * term for name, term in terms.items()]).sum()
             loss.backward()

@@ -61,7 +61,7 @@ class Frame(NamedTuple):
         """The flow from the previous frame to this one and back, (H, W, 4); None at the start of a shot."""
         return None if self.flow_pair is None or self.starts_shot else stack_directions(*self.flow_pair)
 
-    def repeats(self, other: "Frame") -> bool:
+    def repeats(self, other: Frame) -> bool:
         """Return True if this frame differs from an earlier one only in its flow and in compression noise."""
         read = attrgetter("image.opacity", "extra", "within", "focus")
         has_equal_maps = all(

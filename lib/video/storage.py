@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
 from threading import Lock
-from typing import IO, Any, NamedTuple, TypeAlias
+from typing import IO, Any, NamedTuple
 
 from lib.files.atomic import name_failed_write
 from lib.runtime.errors import InputError
@@ -43,7 +43,7 @@ class _Record(NamedTuple):
     n_bytes: int
 
 
-Key: TypeAlias = bytes | _Record  # The first frames stay in memory, and are their own keys.
+type Key = bytes | _Record  # The first frames stay in memory, and are their own keys.
 
 
 class FrameStore:

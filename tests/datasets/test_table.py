@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
 import classify_superpixels
@@ -284,7 +285,7 @@ def test_a_run_on_its_own_table_trains_the_same_model(base_weights):
     )
     assert first.data.fingerprints == second.data.fingerprints
     assert read_csv(f"one/{PAIR_TABLE}") == read_csv(f"two/{PAIR_TABLE}")
-    assert all(map(lambda one, two: one.equal(two), first.model.parameters(), second.model.parameters()))
+    assert all(map(torch.equal, first.model.parameters(), second.model.parameters(), strict=True))
 
 
 @pytest.mark.slow

@@ -196,6 +196,7 @@ def test_quadrants_with_the_network():
 )
 def test_opaque_alpha_changes_nothing(image, opaque):
     with_alpha = np.dstack([image, np.full_like(image[..., 0], opaque)])
+    with_alpha[::2, :, -1] = 0.997 * opaque  # as after resizing
     np.testing.assert_array_equal(superpixels(with_alpha, 12), superpixels(image, 12))
 
 

@@ -54,17 +54,18 @@ class GatedEncoder(Encoder):
             encoding, context = replace(self, weight=1.0)._encode(
                 group, plan, skips_features=given is not None
             )
-        if plan.with_contours and trust > 0:
+        if plan.with_contours and encoding.contours is not None and trust > 0:
             predicted, trust = self._predict(
                 described, speed, small.rgb, encoding.contours[0, 0].cpu().numpy()
             )
             guidance = guidance.with_cues(predicted)
 
         features, extra = {"base": encoding.features["base"]}, trust * encoding.features["extra"]
-        has_speed = speed is not None and speed.features is not None
-        if has_speed:  # The speed is added to the last learned feature.
+        is_clustered = trust > 0
+        if speed is not None and speed.features is not None:  # The speed joins the last learned feature.
+            is_clustered = True
             extra[:, -1:] += self._load([upsample_cells(speed.features, speed.factor, small.shape)])
-        if trust > 0 or has_speed:
+        if is_clustered:
             features["extra"] = self.weight * extra
         if (guide := self._load([guidance.features()])) is not None:
             features["guide"] = guide

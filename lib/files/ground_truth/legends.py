@@ -83,7 +83,7 @@ def describe_segments(
         is_inside = np.ma.getdata(labels[box]) == label
         parts = np.bincount(find_components(is_inside)[is_inside])
         described[label] = (
-            parts.max() < 0.9 * parts.sum(),
+            bool(parts.max() < 0.9 * parts.sum()),
             image_rgb[box][is_inside].mean(axis=0) / brightness,
         )
     return described

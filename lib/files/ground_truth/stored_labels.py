@@ -23,4 +23,4 @@ class StoredLabels(NamedTuple):
     labels: np.ndarray  # (H, W), integers; masked where the file has no data
     shapes: Mapping[int, Shape] = {}  # by label; empty for a label map
     is_voc: bool = False  # True for a label map with the folder or the palette of PASCAL VOC
-    class_map: "StoredLabels | None" = None  # of a map of objects, in the layout of PASCAL VOC
+    class_map: StoredLabels | None = None  # of a map of objects, in the layout of PASCAL VOC

@@ -15,13 +15,11 @@ from functools import cache, cached_property, lru_cache
 from itertools import accumulate, product
 from os.path import basename, dirname, splitext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from lib.files.pairing.candidates import CandidateFile, without_shared_start
 from lib.files.pairing.kinds import DEPTH_WORD, KIND_WORD, PARTS, VIDEO_SUFFIXES, Words, spell, words_of
 from lib.files.pairing.listing import is_hidden
-
-T = TypeVar("T")
 
 _MAX_RANKED = 50  # More scenes are first narrowed down by their words, which keeps the time linear.
 
@@ -191,7 +189,7 @@ def count_shared(words: Words, others: Words) -> int:
     return sum(block.size for block in blocks)
 
 
-def keep_best(ranks: Mapping[T, Any]) -> list[T]:
+def keep_best[T](ranks: Mapping[T, Any]) -> list[T]:
     """Return the keys with the highest rank."""
     highest = max(ranks.values(), default=None)
     return [key for key, rank in ranks.items() if rank == highest]

@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -227,7 +227,7 @@ def _join_groups(
 ) -> tuple[Tensor, dict[str, slice]]:
     """Return all features as one tensor, unless they are `given`, and the channels of each group in it."""
     stops = list(accumulate(each.shape[1] for each in groups.values()))
-    channels = dict(zip(groups, map(slice, [0, *stops], stops), strict=False))
+    channels = {name: slice(*ends) for name, ends in zip(groups, pairwise([0, *stops]), strict=True)}
     n_channels, base = stops[-1], groups["base"]
     if given is not None:
         if given.shape[1] < n_channels:

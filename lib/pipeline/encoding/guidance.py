@@ -33,7 +33,7 @@ class Guidance(NamedTuple):
         maps = (values for each in self.cues for values in (each.features, each.merge_features))
         return tuple(0 if values is None else values.shape[2] for values in (self.descriptors, *maps))
 
-    def with_cues(self, cues: Cues) -> "Guidance":
+    def with_cues(self, cues: Cues) -> Guidance:
         """Return a copy with further maps, such as those that a network has predicted."""
         return self._replace(cues=[*self.cues, cues])
 

@@ -84,7 +84,7 @@ class Runner:
             detection = run_once(detect, strip.read(images), scale, n_stages)
             contours = strip.write(detection.contours, contours)
             if self.with_fusion or len(strips) == 1:
-                parts.append(list(map(strip.trim, detection.pyramid, self.pyramid_strides)))
+                parts.append(list(map(strip.trim, detection.pyramid, self.pyramid_strides, strict=False)))
         if self.detector_factor > 1:
             contours = F.interpolate(contours, scale_factor=self.detector_factor, mode="bilinear")
             contours = crop_to(contours, *self.plan.area.shape)
@@ -97,6 +97,6 @@ class Runner:
         embedding: Any = None
         boundaries: Any = None
         for strip in split_for_detector(maps[0].shape[2:]):
-            outputs = network(*map(strip.read, maps, (1, 1, 1, *self.pyramid_strides)))
-            embedding, boundaries = map(strip.write, outputs, (embedding, boundaries))
+            outputs = network(*map(strip.read, maps, (1, 1, 1, *self.pyramid_strides), strict=True))
+            embedding, boundaries = map(strip.write, outputs, (embedding, boundaries), strict=True)
         return embedding, boundaries

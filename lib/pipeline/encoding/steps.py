@@ -103,7 +103,7 @@ def describe_steps(
     return Cues(
         features=weight * settings.step_weight * np.stack(features, axis=2),
         merge_features=weight * settings.normal_weight * np.concatenate(normals, axis=2),
-        edges=settings.step_edge_weight * np.max(strengths, axis=0),
+        edges=settings.step_edge_weight * np.stack(strengths).max(axis=0),
         factor=factor,
         steps=steps,
         descriptors=descriptors.reshape(n_rows, n_cols, -1),

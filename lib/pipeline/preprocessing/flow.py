@@ -6,7 +6,6 @@ one, and the flow to the previous one. Only the public entry accepts (dx, dy), o
 
 import logging
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 
@@ -30,12 +29,12 @@ class FrameFlow:
     channels: np.ndarray  # (H, W, 4)
     neighbors: Neighbors[RawImage] = NO_NEIGHBORS  # of the size of the frame, before they are scaled
 
-    def __getitem__(self, window: tuple[slice, slice]) -> "FrameFlow":
+    def __getitem__(self, window: tuple[slice, slice]) -> FrameFlow:
         """Return a view of a part of the frame."""
         return FrameFlow(self.channels[window], self.neighbors.map(lambda frame: frame[window]))
 
 
-Flow: TypeAlias = Array | tuple[Array | None, Array | None] | FrameFlow  # forward, or (forward, backward)
+type Flow = Array | tuple[Array | None, Array | None] | FrameFlow  # forward, or (forward, backward)
 
 
 def check_flow(flow: Flow, shape: tuple[int, int]) -> np.ndarray:

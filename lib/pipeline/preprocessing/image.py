@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -14,24 +14,21 @@ from lib.pipeline.preprocessing.resampling import average_blocks, downsample_mas
 from lib.pipeline.preprocessing.scaling import to_uint8
 from lib.runtime.errors import InputError
 
-Array: TypeAlias = np.ndarray | Tensor
-Focus: TypeAlias = Array | Sequence[tuple[int, int]]  # a map, or points (row, column)
+Array: TypeAlias = np.ndarray | Tensor  # noqa: UP040 (for isinstance)
+type Focus = Array | Sequence[tuple[int, int]]  # a map, or points (row, column)
 
 _MAX_CHANNELS = 4  # RGB and alpha
-OPAQUE_VALUES = (1, 2**8 - 1, 2**16 - 1)  # alpha of an opaque pixel in floats, 8 bits and 16 bits
+_OPAQUE_VALUES = (1, 2**8 - 1, 2**16 - 1)  # alpha of an opaque pixel in floats, 8 bits and 16 bits
 _ALPHA_ROUNDING = 1 / 127  # Resizing may change this fraction of it: two levels in 8 bits, or in bfloat16.
 
-_Frame = TypeVar("_Frame")
-_Result = TypeVar("_Result")
 
-
-class Neighbors(NamedTuple, Generic[_Frame]):
+class Neighbors[Frame](NamedTuple):
     """The frames before and after a frame of a video, or None where there is none."""
 
-    previous: _Frame | None = None
-    following: _Frame | None = None
+    previous: Frame | None = None
+    following: Frame | None = None
 
-    def map(self, function: Callable[[_Frame], _Result]) -> "Neighbors[_Result]":
+    def map[Result](self, function: Callable[[Frame], Result]) -> Neighbors[Result]:
         """Apply a function to each frame that exists."""
         return Neighbors(*(None if each is None else function(each) for each in self))
 
@@ -79,7 +76,7 @@ class Picture:
         """True without a mask and constraints. Such images of one size share their plan."""
         return all(each is None for each in (self.mask, self.within, self.focus, self.points))
 
-    def crop(self, window: WindowIndex | None) -> "Picture":
+    def crop(self, window: WindowIndex | None) -> Picture:
         """Return some rows and columns of an image without `points`. None selects the whole image."""
         if window is None:
             return self
@@ -90,7 +87,7 @@ class Picture:
             neighbors=self.neighbors.map(lambda frame: frame[window]),
         )
 
-    def downsample(self, factor: int) -> "Picture":
+    def downsample(self, factor: int) -> Picture:
         """Average blocks of `factor` x `factor` pixels. A block is in the mask if any of its pixels is."""
         if factor == 1:
             return self
@@ -233,4 +230,4 @@ def own_copy(pixels: np.ndarray, source: object) -> np.ndarray:
 def is_opaque(alpha: np.ndarray) -> bool:
     """Return True if all values of a channel are the alpha of an opaque pixel, up to rounding."""
     low, high = float(alpha.min()), float(alpha.max())
-    return any(max(opaque - low, high - opaque) <= _ALPHA_ROUNDING * opaque for opaque in OPAQUE_VALUES)
+    return any(max(opaque - low, high - opaque) <= _ALPHA_ROUNDING * opaque for opaque in _OPAQUE_VALUES)

@@ -1,14 +1,13 @@
 """Hide the pixels outside a mask, skip its empty rows and columns, and size the superpixels of its parts."""
 
 import math
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy import ndimage
 from torch import Tensor
 
-Maps = TypeVar("Maps", np.ndarray, Tensor)
-WindowIndex: TypeAlias = tuple[np.ndarray, ...]  # rows (h, 1) and columns (1, w), which may have gaps
+type WindowIndex = tuple[np.ndarray, ...]  # rows (h, 1) and columns (1, w), which may have gaps
 
 _CONTEXT = 16  # pixels around a sparse mask that the networks take as input
 # A window may get twice the resolution of its image, so it saves time only below half of each side.
@@ -44,7 +43,9 @@ def find_window(mask: np.ndarray) -> WindowIndex | None:
     return np.ix_(*map(np.sort, nearest))
 
 
-def paste_values(values: Maps, fill: Any, *, window: WindowIndex | None, shape: tuple[int, int]) -> Maps:
+def paste_values[Maps: (np.ndarray, Tensor)](
+    values: Maps, fill: Any, *, window: WindowIndex | None, shape: tuple[int, int]
+) -> Maps:
     """Return the values (..., h, w) of a window in maps (..., H, W) of the whole image."""
     if window is None:
         return values

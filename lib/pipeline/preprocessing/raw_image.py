@@ -1,7 +1,5 @@
 """An image with its values as they were stored, before anything is scaled or rounded."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

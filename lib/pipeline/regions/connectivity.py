@@ -264,7 +264,7 @@ def _split_superpixel(labels: np.ndarray, old: int, new: int) -> int:
 
     inside = labels == old
     paths = MCP(np.where(inside, 1.0, np.inf), fully_connected=False)
-    start = np.argwhere(inside)[0]
+    start = tuple(np.argwhere(inside)[0])
     for _ in range(2):  # the farthest pixel from any pixel lies at an end; then measure from that end
         distance = np.where(inside, paths.find_costs([start])[0], -1)
         start = np.unravel_index(distance.argmax(), distance.shape)

@@ -32,7 +32,7 @@ class Boundaries(NamedTuple):
     lengths: np.ndarray  # in pixel sides
     log_strengths: np.ndarray | None = None  # sum of log(0.05 + boundary map); None without a boundary map
 
-    def apply(self, function: Callable[[np.ndarray], np.ndarray]) -> "Boundaries":
+    def apply(self, function: Callable[[np.ndarray], np.ndarray]) -> Boundaries:
         """Apply a function to each of the sums that are present."""
         return Boundaries._make(None if sums is None else function(sums) for sums in self)
 
@@ -48,7 +48,7 @@ class Columns(NamedTuple):
     others: tuple[slice, ...] = ()  # each further group of features, such as the embedding of a head
 
     @classmethod
-    def from_groups(cls, n_learned: int, groups: Mapping[str, slice]) -> "Columns":
+    def from_groups(cls, n_learned: int, groups: Mapping[str, slice]) -> Columns:
         """Return the columns for a number of learned features, and the `groups` of `PixelMaps`."""
         color = slice(n_learned, n_learned + 3)
         position = slice(color.stop, color.stop + 2)

@@ -6,7 +6,6 @@ from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import fmean
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -22,8 +21,6 @@ from lib.training.streams import train_on_streams
 from lib.video.propagation.memory import EXIT_MARGIN, Memory, Reference
 from lib.video.propagation.propagator import Propagator
 from lib.video.propagation.region_tensors import Links, Regions, to_tensor
-
-_Described = TypeVar("_Described", Regions, Reference)
 
 _N_SWEEPS = 40
 _RECIPE = Recipe(optimizer="muon", learning_rate=8e-3, warmup_share=0.03, batch_size=2)
@@ -174,7 +171,7 @@ def _step(
 ) -> list[Tensor]:
     """Run the network. Its projection changes during training, so that is applied only now."""
 
-    def project(described: _Described) -> _Described:
+    def project[Described: (Regions, Reference)](described: Described) -> Described:
         return described._replace(context=network.project(described.context.float()))
 
     references = memory.references()

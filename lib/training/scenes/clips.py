@@ -30,7 +30,7 @@ def film(source: Clip, size: np.ndarray, rng: np.random.Generator, *, pace: floa
     # The pretrained flow model knows its training videos too well, unless they are upside down.
     angle = np.pi * (not source.n_static and rng.random() < 0.3)
     flip, focus = rng.choice([-1, 1]), find_centers(source.labels).mean(axis=0)
-    pans = walk(rng, rng.choice([0, 2, 5]) if source.n_static else 0, n_frames, 2)
+    pans = walk(rng, int(rng.choice([0, 2, 5])) if source.n_static else 0, n_frames, 2)
     clip = Clip([], [], source.n_static)
     for frame, labels, scale, pan in zip(source.frames, source.labels, scales, pans, strict=True):
         margin = size / scale / 2

@@ -213,7 +213,7 @@ def move_camouflaged(
                 top, left = rng.normal(center - size / 2, _CROWD_SPREAD).astype(int).clip(0, last_corner)
             box = segments[top : top + height, left : left + width]
             box[cv2.resize(silhouette, (width, height)) > 0.5] = label
-        shift = rng.integers(-60, 60, size=2) if rng.random() < 0.5 else (0, 0)
+        shift = rng.integers(-60, 60, size=2).tolist() if rng.random() < 0.5 else [0, 0]
         painted = np.where(segments[..., None] == label, np.roll(image_rgb, shift, axis=(0, 1)), painted)
     return move_objects(painted, segments, rng, style, is_slow=is_slow)
 

@@ -54,7 +54,7 @@ class VideoObject:
 
     layer: Layer  # as of the last propagation, with the later edits in their own frames
     found: Layer = ()
-    parts: tuple["VideoObject", ...] = ()
+    parts: tuple[VideoObject, ...] = ()
     edits: tuple[Edit, ...] = ()
     is_propagated: bool = True
 

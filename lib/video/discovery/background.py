@@ -109,7 +109,7 @@ def estimate_background(
         is_plain=_blur(slopes, 3) < _PLAIN_SLOPE,
         is_known=is_untracked.mean(axis=0) > 1 / 2,
     )
-    mismatch = np.median(list(map(background.measure_mismatch, images, is_free)))
+    mismatch = np.median(list(map(background.measure_mismatch, images, is_free, strict=True)))
     return background if mismatch <= _MAX_SHOT_MISMATCH else None
 
 

@@ -91,7 +91,7 @@ def join_tracks(
         is_same = [idx in track and iou(frame, mask, track[idx]) > _MIN_SHARED_IOU for track in earlier]
         n_shared = (n_shared + frame.duration) * is_same
         if (joined := np.flatnonzero(n_shared >= _MIN_SHARED)).size:
-            yield from (each for each in earlier[joined[-1]].items() if direction * (each[0] - idx) > 0)
+            yield from (each for each in earlier[int(joined[-1])].items() if direction * (each[0] - idx) > 0)
             return
 
 

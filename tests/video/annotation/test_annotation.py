@@ -114,7 +114,7 @@ def test_merged_objects_of_different_keyframes_stay_whole(empty):
     empty.click(6, center(6, 2), 2)
     empty.propagate()
     empty.merge(2, into=1)
-    assert min(map(iou, empty.propagate() == 1, np.isin(TRUTH, [1, 2]))) > 0.85
+    assert min(map(iou, empty.propagate() == 1, np.isin(TRUTH, [1, 2]), strict=True)) > 0.85
 
 
 def test_a_click_takes_only_its_part_of_a_propagated_object():
