@@ -4,8 +4,8 @@ The frames and the numbers of superpixels are those of the other benchmarks: ben
 DAVIS, benchmark_jhmdb.py for J-HMDB, and benchmark_test_sets.py for SegTrack v2 and ViSal. davis_240p halves
 the frames of DAVIS 2016 val before their flow is estimated. jhmdb_development has one frame of each title.
 
-The control of `accurate_flow` is that of `fast_flow` with a copy of the head. On development data, the flow
-models and the controls run at both resolutions. On test data, each control has the one that was better there.
+The control of `accurate_flow` is that of `fast_flow` with a copy of the head. Each control runs at the
+resolution of `accurate_flow`, and halved as in `fast`. On development data, so do the flow models.
 
 Scores are averaged over the frames of a video or title first. The standard errors treat these as the samples,
 and those of the differences are paired.
@@ -46,9 +46,9 @@ TEST_SETS = "jhmdb", "segtrack", "visal"
 # Each method is compared with these others, as far as both have run.
 DIFFERENCES = {
     "accurate": ["fast"],
-    "fast_flow": ["control", "fast_flow --reduce 2"],
-    "fast_flow --reduce 1": ["control", "fast_flow"],
-    "accurate_flow": ["control with head", "accurate_flow --reduce 2", "fast_flow"],
+    "fast_flow": ["control", "halved control", "fast_flow --reduce 2"],
+    "fast_flow --reduce 1": ["control", "halved control", "fast_flow"],
+    "accurate_flow": ["control with head", "halved control with head", "accurate_flow --reduce 2"],
     "control": ["halved control"],
     "control with head": ["halved control with head"],
 }
@@ -64,14 +64,13 @@ def load_models(dataset: str) -> dict[str, Segmenter]:
     """Return the methods for a dataset. Only DAVIS at 480p has frames that `fast_flow` halves."""
     names = "fast", "accurate", "fast_flow", "accurate_flow"
     models = {name: Segmenter.from_checkpoint(name) for name in names}
-    models["control"] = load_control(CONTROL)
-    models["control with head"] = load_control(CONTROL, with_head=True)
+    for name, with_head in (("control", False), ("control with head", True)):
+        models[name] = load_control(CONTROL, with_head=with_head)
+        models[f"halved {name}"] = load_control(CONTROL, with_head=with_head, is_fine=False)
     if dataset in DEVELOPMENT_SETS:
         reduce = 1 if dataset in ("davis", "davis2017") else 2
         models[f"fast_flow --reduce {reduce}"] = Segmenter.from_checkpoint("fast_flow", reduce=reduce)
         models["accurate_flow --reduce 2"] = Segmenter.from_checkpoint("accurate_flow", reduce=2)
-        models["halved control"] = load_control(CONTROL, is_fine=False)
-        models["halved control with head"] = load_control(CONTROL, with_head=True, is_fine=False)
     return models
 
 

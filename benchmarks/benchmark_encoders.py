@@ -1,7 +1,7 @@
 """Train a head on each of three frozen encoders, in equal short runs, and compare their accuracy and time.
 
 The heads train on BSDS500 train, with the recipe of train_head.py. Their ASA is measured on every other image
-of BSDS500 val, and on two frames of each training video of DAVIS 2016. No head was trained on these. Standard
+of BSDS500 val, and on two frames of each video of DAVIS train. No head was trained on these. Standard
 errors are paired, and treat each image or video as one sample. The time is that of a whole 480p frame.
 
     OMP_NUM_THREADS=1 python -m benchmarks.benchmark_encoders --bsds_root BSR --davis_root DAVIS2016
@@ -112,7 +112,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--bsds_root", type=existing_dir, required=True, help="read BSDS500 from here")
     parser.add_argument("--davis_root", type=existing_dir, required=True, help="read DAVIS 2016 from here")
-    parser.add_argument("--train_iter", type=positive_int, default=600, help="train for this many steps")
+    parser.add_argument("--train_iter", type=positive_int, default=400, help="train for this many steps")
     parser.add_argument("--out_dir", type=Path, default=Path("log_encoders"), help="keep the runs here")
     args = parser.parse_args(argv)
 
@@ -120,10 +120,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     models, train_set = {"fast": Segmenter.from_checkpoint("fast")}, BSDSDataset(args.bsds_root, "train")
     for encoder in (DEFAULT_ENCODER, BASE_PLUS, DINOV2):
         models[encoder] = train_head(encoder, train_set, args.train_iter, args.out_dir / encoder)
-    images, frames = (
-        BSDSDataset(args.bsds_root, "val"),
-        DAVISDataset(args.davis_root, "train", "val", max_frames=2),
-    )
+    images = BSDSDataset(args.bsds_root, "val")
+    frames = DAVISDataset(args.davis_root, "train", max_frames=2)
     datasets = {"BSDS500": images.subset(range(0, len(images), 2)), "DAVIS": frames}
     scores = {title: score_models(models, dataset) for title, dataset in datasets.items()}
     seconds = time_models(models, frames)

@@ -56,7 +56,7 @@ def run_mog2(images: Sequence[np.ndarray], settings: Mog2, step: int = 1) -> Ite
     """Learn the background from every `step`-th frame (H, W, 3), and yield the foreground of each one."""
     learned = images[::step]
     model = cv2.createBackgroundSubtractorMOG2(len(learned), settings.threshold, settings.removes_shadows)
-    for idx in np.random.default_rng(0).permutation(len(learned)):  # No part of the video is favored.
+    for idx in np.random.default_rng(0).permutation(len(learned)).tolist():  # No part is favored.
         model.apply(learned[idx])
     model.setBackgroundRatio(settings.background_ratio)
     disk = cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (settings.closing, settings.closing))

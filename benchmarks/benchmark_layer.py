@@ -130,7 +130,7 @@ def train_layer(layer: SuperpixelLayer, probe: nn.Module, train: Split, n_spixel
     limits = len(train.images), height - crop_height + 1, width - crop_width + 1
     for batch in np.random.default_rng(0).integers(limits, size=(n_steps, BATCH_SIZE, 3)):
         crops = []
-        for idx, top, left in batch:
+        for idx, top, left in batch.tolist():
             frame = train.images[idx], predict(probe, train, idx)[0], train.targets[idx].long()
             crops.append([each[..., top : top + crop_height, left : left + crop_width] for each in frame])
         images, logits, targets = torch.utils.data.default_collate(crops)
@@ -251,7 +251,7 @@ def train_flow_layer(layer: SuperpixelLayer, train: DAVISDataset, n_steps: int) 
     """Train on one random frame per step, with fixed batch norms, and return the median times in seconds."""
     optimizer, videos, times = torch.optim.Adam(layer.parameters(), lr=1e-4), train.sequence_keys, []
     inner = [idx for idx in range(1, len(train) - 1) if videos[idx - 1] == videos[idx + 1]]
-    for idx in np.random.default_rng(0).choice(inner, n_steps):
+    for idx in np.random.default_rng(0).choice(inner, n_steps).tolist():
         images, neighbors, mask = read_clip(train, idx)
         optimizer.zero_grad()
         clock = [time.process_time()]

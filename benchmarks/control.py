@@ -1,9 +1,10 @@
 """Run the control of a flow model on the grid of that model, and at either of two resolutions."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from lib.checkpoints.weights import add_head, load_model
+from lib.networks.head import Head
 from lib.pipeline.plan import Plan, Planner
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter, _Stages
@@ -37,7 +38,7 @@ def load_control(
     if loaded.model.inputs.is_flow:
         raise InputError(f"the control must not take flow, but {path} does")
     if with_head:
-        loaded = add_head(loaded, load_model("accurate").model.head)
+        loaded = add_head(loaded, cast(Head, load_model("accurate").model.head))
     if is_fine:
         loaded.model.pipeline = loaded.model.pipeline.with_fine_frames(with_head=True)
     return Control(loaded.model, loaded.scales, merging=loaded.merging, **options)

@@ -85,7 +85,7 @@ class Page:
         marks = visitor.marks
         if marks != before:
             visitor.notice = None
-        changes = self._redraw() | {widgets.work: marks.fingerprint}
+        changes: dict[Any, Any] = self._redraw() | {widgets.work: marks.fingerprint}
         if marks.mode != before.mode or marks.mode != values[widgets.mode]:
             changes[widgets.mode] = marks.mode
         if marks.name != before.name or marks.name != values[widgets.name]:
@@ -118,7 +118,7 @@ class Page:
         """Return the input that a new second file suggests, unless the visitor has chosen its kind."""
         if channels != RGB:
             return self.gr.skip()
-        return FLOW if looks_like_a_frame(second["path"], image and image["path"]) else DEPTH
+        return FLOW if looks_like_a_frame(second["path"], image["path"] if image else None) else DEPTH
 
     def announce(self, visitor: Visitor, values: Values) -> Values:
         """Say that the result for new files or settings will take a while, and request it."""

@@ -117,12 +117,13 @@ def _find_embedding(graph: RegionGraph) -> tuple[np.ndarray, str | None]:
 
 def _find_strengths(graph: RegionGraph, colors: np.ndarray) -> np.ndarray:
     """Return the strength (E,) of each boundary. Mask constraints count as certain boundaries."""
+    first, second = graph.edges
     if graph.boundaries.log_strengths is None:  # Without a detector, black next to white counts as certain.
-        strengths = (np.linalg.norm(np.subtract(*colors[graph.edges]), axis=1) / 2).clip(max=1)
+        strengths = (np.linalg.norm(colors[first] - colors[second], axis=1) / 2).clip(max=1)
     else:
         strengths = (graph.boundary_strengths() - BOUNDARY_OFFSET).clip(min=0)
     if graph.objects is not None:
-        strengths = np.maximum(strengths, np.not_equal(*graph.objects[graph.edges]))
+        strengths = np.maximum(strengths, graph.objects[first] != graph.objects[second])
     return strengths
 
 

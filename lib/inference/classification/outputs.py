@@ -150,7 +150,7 @@ def _measure(
     # A margin of nodata or transparent pixels cuts objects as the border of the image does.
     is_interior = ndimage.binary_erosion(ndimage.binary_fill_holes(indices != OUTSIDE))
     bands = {f"mean_{band}": each for band, each in image.bands.items()}
-    rows, cols = np.broadcast_arrays(*np.indices(indices.shape, sparse=True))
+    rows, cols = np.broadcast_arrays(*np.ogrid[: indices.shape[0], : indices.shape[1]])
     of_classes = {
         "class": classes.names,
         "value": classes.values,

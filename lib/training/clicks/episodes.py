@@ -29,7 +29,7 @@ class Episode:
     def __init__(self, example: ClickExample, cues: ClickCues, rng: np.random.Generator) -> None:
         self._regions, self._cues, self._rng = example.regions, cues, rng
         self._image_rgb = example.image_rgb
-        label, other = rng.choice(len(example.odds), 2, p=example.odds)
+        label, other = rng.choice(len(example.odds), 2, p=example.odds).tolist()
         self.is_background = rng.random() < example.background_odds
         if self.is_background:  # It is wanted as a whole, and never with an object.
             label = other = 0
