@@ -18,7 +18,6 @@ import train_head
 from helpers import fails_with
 from lib.checkpoints.weights import load_model, read_checkpoint
 from lib.interactive.regions import describe_regions
-from lib.networks import sam
 from lib.networks.head import load_encoder, run_encoder
 from lib.networks.sam import SamEncoder
 from lib.pipeline.encoding import head_maps
@@ -346,10 +345,3 @@ def test_the_shortened_encoder_gives_the_stages_of_sam_2(pretrained_encoder):
         expected = whole.vision_encoder.backbone((image - mean) / std).intermediate_hidden_states
     found = [stage.movedim(1, -1) for stage in run_encoder(DEFAULT_ENCODER, image)]
     torch.testing.assert_close(found, list(expected[:3]), atol=1e-3, rtol=1e-3)
-
-
-def test_both_forms_of_the_attention_agree():
-    query, key, value = torch.randn(3, 2, 4, 50, 24, generator=torch.Generator().manual_seed(0))
-    expected, _ = sam._attend(None, query, key, value, scaling=0.3)
-    found, _ = sam._attend(None, query.bfloat16(), key.bfloat16(), value.bfloat16(), scaling=0.3)
-    torch.testing.assert_close(found.float(), expected, atol=0.05, rtol=0)

@@ -51,13 +51,10 @@ def is_sealed(file: Path, kind: str) -> bool:
     if suffix == ".gpkg":
         return _is_layer_sealed(file, kind)
     if suffix == ".csv":
-        companions = seal_file_of(file), file.with_name(f".{file.name}.seal")  # Version 2.0 hid the file.
-        start, stored = None, next((each.read_bytes() for each in companions if each.is_file()), b"")
+        start, stored = None, seal_file_of(file).read_bytes() if seal_file_of(file).is_file() else b""
     else:
         start, stored = _find_seal(file) or (None, b"")
-    kinds = kind, ""  # The seals of version 2.0 have no kind.
-    value = checksum(file, start) if stored else 0
-    return stored in (_encode(value ^ zlib.crc32(each.encode()), suffix) for each in kinds)
+    return bool(stored) and stored == _encode(checksum(file, start) ^ zlib.crc32(kind.encode()), suffix)
 
 
 def seal_file_of(table: Path) -> Path:

@@ -63,7 +63,8 @@ class ClickRegions(NamedTuple):
 
     def contrasts(self, values: np.ndarray) -> np.ndarray:
         """Return the distance (E,) between the values (R, C) of adjacent regions."""
-        return np.linalg.norm(np.subtract(*values.take(self.edges, axis=0)), axis=1)
+        first, second = values.take(self.edges, axis=0)
+        return np.linalg.norm(first - second, axis=1)
 
     def to_sparse(self, costs: np.ndarray) -> csr_array:
         """Return the symmetric matrix (R, R) of costs (E,). In `scipy.sparse.csgraph`, a 0 is an edge too."""

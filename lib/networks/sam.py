@@ -41,8 +41,7 @@ class SamEncoder(nn.Module):
         transformers = need("transformers", _INSTALL)
         if "Sam2HieraDetModel" not in dir(transformers):
             raise InputError(f"transformers {transformers.__version__} is too old; {_INSTALL}")
-        transformers.AttentionInterface.register("ssn_superpixels", _attend)
-        config = transformers.Sam2HieraDetConfig(**self.CONFIG, attn_implementation="ssn_superpixels")
+        config = transformers.Sam2HieraDetConfig(**self.CONFIG, attn_implementation="sdpa")
         with torch.device("meta"):  # Initializing weights that are replaced would take time.
             self.backbone = transformers.Sam2HieraDetModel(config)
         for layer in self.backbone.modules():
@@ -82,14 +81,3 @@ class _PointwiseConv(nn.Linear):
         # The dilation changes no value, but without it, PyTorch skips oneDNN in a single thread.
         output = F.conv2d(pixels, self.weight[:, :, None, None], self.bias, dilation=2)
         return output.movedim(1, -1).reshape(*x.shape[:-1], self.out_features)
-
-
-def _attend(
-    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *, scaling: float, **_: Any
-) -> tuple[Tensor, None]:
-    """Compute attention. In bfloat16 on a CPU, plain products take half as long as the fused kernel."""
-    if query.device.type == "cpu" and query.dtype == torch.bfloat16:
-        output = ((scaling * query) @ key.mT).softmax(dim=-1) @ value
-    else:
-        output = F.scaled_dot_product_attention(query, key, value, scale=scaling)
-    return output.transpose(1, 2), None

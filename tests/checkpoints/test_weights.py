@@ -1,6 +1,7 @@
 """Weight files: ours, those of other code, and files that cannot be used."""
 
 import copy
+import hashlib
 import os
 
 import pytest
@@ -14,6 +15,8 @@ from lib.checkpoints.weights import (
     save_checkpoint,
     shipped_weights,
 )
+from lib.cli import REPO_ROOT
+from lib.interactive.regions import _load_detector
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from model import CompositeSSNModel, SSNModel
@@ -30,6 +33,26 @@ def test_shipped_weights(name, n_mid_channels):
     assert loaded.model.n_mid_channels == n_mid_channels
     with pytest.raises(InputError, match=r"no pretrained model 'large'; choose from fast, fast_flow, acc"):
         shipped_weights("large")
+
+
+def test_each_checkpoint_fits_its_networks():
+    """If this fails, follow the order of retraining in CONTRIBUTING.md."""
+    fast = load_model("fast").model
+    for weights in ("fast_flow", "accurate", "accurate_flow", REPO_ROOT / "benchmarks/control.pth"):
+        model = load_model(weights).model
+        unet = model.feature_extract if isinstance(model, SSNModel) else model.feature_extract_color
+        assert equal_weights(fast.feature_extract, unet), weights
+        assert equal_weights(fast.contours, model.contours), weights
+    assert equal_weights(load_model("fast_flow").model, load_model("accurate_flow").model)
+    assert equal_weights(load_model("accurate").model.head, load_model("accurate_flow").model.head)
+
+    # The click network reads this detector at run time, and was trained on the one with this checksum.
+    tensors = [value.contiguous().numpy() for _, value in sorted(_load_detector().state_dict().items())]
+    assert (
+        hashlib.sha256(b"".join(each.tobytes() for each in tensors))
+        .hexdigest()
+        .startswith("cdbd3b5a9fe80fef")
+    )
 
 
 def test_published_state_dicts(tmp_path):

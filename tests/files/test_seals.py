@@ -65,13 +65,13 @@ def test_git_may_convert_the_line_ends(tmp_path, name, line_end):
     assert is_sealed(file, "ours")
 
 
-def test_the_seals_of_version_2_0_are_valid(tmp_path):
+def test_results_of_version_2_0_open_but_count_as_foreign(tmp_path):
     content = json.dumps({"software": BLANK_SEAL}).encode()
     (tmp_path / "a.json").write_bytes(content.replace(b"00000000", b"%08x" % zlib.crc32(content)))
     (tmp_path / "a.csv").write_bytes(b"a,b\r\n")
     (tmp_path / ".a.csv.seal").write_bytes(b"%08x" % zlib.crc32(b"a,b\r\n"))
-    assert is_sealed(tmp_path / "a.json", "any")
-    assert is_sealed(tmp_path / "a.csv", "any")
+    assert not is_sealed(tmp_path / "a.json", SUPERPIXELS)
+    assert not is_sealed(tmp_path / "a.csv", SUPERPIXELS)
     with (tmp_path / "a.npy").open("wb") as file:
         np.save(file, LABELS)
         np.save(file, mark_of(LABELS).encode())
