@@ -217,7 +217,7 @@ class Planner:
         adjustments = Adjustments()
         if min(factor, wanted_factor) > max(pipeline.downsampling, usual_factor):
             adjustments = LOW_RESOLUTION
-        elif wanted_factor < usual_factor:
+        elif max(factor, wanted_factor) < usual_factor:
             adjustments = HIGH_RESOLUTION
         area = area.downsample(factor)
         n_fine = n_guided_fine = n_in_area

@@ -22,7 +22,7 @@ def download_weights(repo: str, description: str, revision: str | None = None) -
         return Path(cached)
     cache = hub.constants.HF_HUB_CACHE
     if not hub.constants.HF_HUB_OFFLINE:
-        logger.warning("downloading %s from huggingface.co/%s to %s", description, repo, cache)
+        logger.warning("downloading %s from %s/%s to %s", description, hub.constants.ENDPOINT, repo, cache)
     try:
         return Path(hub.hf_hub_download(repo, _WEIGHTS, revision=revision))
     except Exception as error:  # The Hub client and its HTTP library have no common base class.

@@ -64,6 +64,9 @@ def test_published_state_dicts(tmp_path):
     assert (loaded.scales[:3], loaded.model.n_iter) == ((0.26, 10.0, None), 5)
     composite = CompositeSSNModel.on_top_of(base, 3, n_extra_channels=2)
     torch.save(composite.state_dict(), tmp_path / "composite.pth", _use_new_zipfile_serialization=False)
+    with pytest.raises(InputError, match="format of PyTorch 1.5.* save it again"):
+        load_model(tmp_path / "composite.pth")
+    torch.save(torch.load(tmp_path / "composite.pth", weights_only=False), tmp_path / "composite.pth")
     loaded = load_model(tmp_path / "composite.pth")
     assert equal_weights(loaded.model, composite)
     assert loaded.scales[:3] == (0.26, 10.0, 15.0)
@@ -101,13 +104,13 @@ def test_weights_of_wrapped_models(suffix, tmp_path):
         assert equal_weights(loaded.model.feature_extract, model.feature_extract)
 
 
-def test_old_files_run_no_code(tmp_path):
+def test_files_run_no_code(tmp_path):
     class Harm:
         def __reduce__(self):
             return os.mkdir, (str(tmp_path / "harm"),)
 
     path = tmp_path / "old.pth"
-    torch.save({"weights": Harm()}, path, _use_new_zipfile_serialization=False)
+    torch.save({"weights": Harm()}, path)
     with pytest.raises(InputError, match=r"old\.pth is damaged, or is not a checkpoint"):
         load_model(path)
     assert not (tmp_path / "harm").exists()
