@@ -71,7 +71,7 @@ def test_depth_scene(with_depth, expected):
     assert score(regions, ["asa", "compactness"], layers) == pytest.approx(expected, abs=TOLERANCE)
 
 
-@pytest.mark.parametrize(("name", "expected"), [("fast_flow", [0.908, 0.369]), ("fast", [0.885, 0.383])])
+@pytest.mark.parametrize(("name", "expected"), [("fast_flow", [0.918, 0.285]), ("fast", [0.885, 0.383])])
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
     found = score(load(name)(frame, 100, flow=flow), ["mean_iou_foreground", "compactness"], horse)

@@ -25,6 +25,7 @@ SCRIPTS = sorted(path.stem for path in REPO_ROOT.glob("*.py") if "cli.run(" in p
 FOREIGN_OPTIONS = {
     *("--nproc_per_node", "--nnodes", "--node_rank", "--master_addr", "--master_port", "--fuzz"),
     *(
+        "--no_shortcuts",
         "--shutdown_timeout",
         "--shm-size",
         "--index-url",

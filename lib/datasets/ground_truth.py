@@ -196,13 +196,21 @@ def _resemble_surroundings(
     """Return True if most of the numbered `shapes` (H, W), by area, look like the background around them."""
     rings = maximum_filter(shapes, 2 * _REACH + 1) * is_background
     numbers = np.unique(rings[rings > 0])
+
+    def compare(planes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the contrast of each shape to its ring, and their common spread, (planes, shapes)."""
+        inner, outer = ([ndimage.mean(each, area, numbers) for each in planes] for area in (shapes, rings))
+        with np.errstate(invalid="ignore"):  # SciPy also averages over unused numbers.
+            spreads = [ndimage.standard_deviation(each, shapes + rings, numbers) for each in planes]
+        return np.abs(np.subtract(inner, outer)), np.array(spreads)
+
     planes = np.moveaxis(channels.astype(np.float64), 2, 0)
-    contrasts = [ndimage.mean(each, shapes, numbers) - ndimage.mean(each, rings, numbers) for each in planes]
-    with np.errstate(invalid="ignore"):  # SciPy also averages over unused numbers.
-        spreads = np.array([ndimage.standard_deviation(each, shapes + rings, numbers) for each in planes])
+    contrasts, spreads = compare(planes)
     is_uniform = spreads.sum(axis=0) < _MAX_PLACED_RATIO * planes.std(axis=(1, 2)).sum()
     limits = spreads * np.where(is_uniform | avoid_edges, _MAX_PLACED_CONTRAST, _MAX_CONTRAST)
-    is_alike = (np.abs(contrasts) <= limits).all(axis=0)
+    is_alike = (contrasts <= limits).all(axis=0)
+    contrasts, spreads = compare(np.abs(np.gradient(planes.mean(axis=0))))  # A texture may set a shape apart.
+    is_alike &= (contrasts <= _MAX_PLACED_CONTRAST * spreads).all(axis=0)
     return bool(2 * np.count_nonzero(np.isin(shapes, numbers[is_alike])) > np.count_nonzero(shapes))
 
 

@@ -197,7 +197,7 @@ def test_packages_that_are_missing_or_cannot_load(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(InputError, match="^flow needs it: pip install it$"):
         need("absent_package", "flow needs it: pip install it")
-    with pytest.raises(InputError, match=r"broken_cv is installed, but cannot be loaded \(libGL.*; hint"):
+    with pytest.raises(InputError, match=r"broken_cv is installed, but cannot be loaded \(.*libGL.*; hint"):
         need("broken_cv", "hint")
     with pytest.raises(InputError, match=r"lonely is installed, .* \(No module named 'absent_package'\)"):
         need("lonely", "hint")

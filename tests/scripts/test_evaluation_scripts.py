@@ -251,7 +251,7 @@ def test_evaluation_without_a_folder_leaves_no_files(base_argv, tmp_path, monkey
         (["--metrics", "accuracy"], "accuracy.*n_spixels"),
         (["--compare", "turbo"], "--compare turbo: .*slic, seeds, grid, ssn_pix"),
         (["--compare", "no.pth"], "no.pth"),
-        (["--compare", "grid", "grid"], "--compare.* grid"),
+        (["--compare", "grid", "grid"], "two methods are named grid"),
         (["--compare", "a|b={weights}"], r"--compare a\|b={weights}: "),
         (["--compare", "composite={composite}"], "{composite} .*composite .*base"),
         (["--resume"], "--resume .*--out_dir"),

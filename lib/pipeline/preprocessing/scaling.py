@@ -151,6 +151,8 @@ def _find_flat_part(contrast: Contrast) -> ValueRange | None:
     span = contrast.high - contrast.low
     if contrast.margin > _MIN_MARGIN and 0 < contrast.scene_high - contrast.scene_low < _SCENE_SPAN * span:
         return contrast.scene_low, contrast.scene_high
+    if _SCENE_SPAN * span < contrast.amplitude < math.inf:  # All edges are strong, so the rest is shading.
+        return None
     if _MIN_SIGNAL * contrast.noise < contrast.upper_quartile - contrast.lower_quartile < _FLAT_SPAN * span:
         return contrast.lower_quartile, contrast.upper_quartile
     return None
