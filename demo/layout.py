@@ -6,12 +6,12 @@ from typing import Any
 from demo.clicks import CUT_OUT, MODES, Marks
 from demo.commands import COLORS
 from demo.downloads import OVERLAY, SUPERPIXELS
-from demo.notices import HOLES_LABEL
 from demo.videos import MAX_FRAMES
 from lib.cli import REPO_ROOT
 from lib.cli.entry_point import with_commands
 
 RGB, DEPTH, FLOW = INPUTS = ("RGB", "RGB + depth", "RGB + flow")
+HOLES_LABEL = "A depth of 0 is a missing measurement"  # of the checkbox that sets `extra_missing`
 CAT, *CLIP = [str(REPO_ROOT / "demo" / name) for name in ("cat.jpg", "clip/00000.jpg", "clip/00001.jpg")]
 HORSE = str(REPO_ROOT / "demo/horse.mp4")
 EXAMPLES = {  # The image, the second file, the input and the video.

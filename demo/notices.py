@@ -15,7 +15,6 @@ from lib.files.reading import VIDEO_SUFFIXES
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
-HOLES_LABEL = "A depth of 0 is a missing measurement"  # of the checkbox that sets `extra_missing`
 
 
 class Notice(NamedTuple):
@@ -71,9 +70,7 @@ def hide_uploads(message: str, folder: Path) -> str:
 
 
 def reword_for_page(message: str) -> str:
-    """Return a message of the library without backquotes, and with the page's control for holes."""
-    message = re.sub(r"(set|give) `extra_missing`( to)? 0(?!\.?\d)", f'check "{HOLES_LABEL}"', message)
-    message = message.replace("set it to an absent value such as", "use ssn-superpixels --extra_missing")
+    """Return a message of the library without backquotes, and with the names of the page."""
     message = message.replace("set `value_range`", "use ssn-superpixels --value_range")  # The page lacks it.
     message = message.replace("`n_spixels`", "`Superpixels`")
     message = re.sub(r"use --single_shot.*", "add --single_shot to the equivalent command", message)

@@ -20,7 +20,7 @@ from PIL import Image
 from relay import Relay
 
 from demo.commands import NO_COMMAND, NO_COMMAND_FOR_STROKES
-from demo.notices import HOLES_LABEL
+from demo.layout import HOLES_LABEL
 from helpers import make_quadrants, write_geotiff, write_video
 from lib import cli
 from lib.datasets.folder import FolderDataset
@@ -533,21 +533,24 @@ def test_superpixels_with_focus_and_depth(page, tmp_path):
 
 
 def test_depth_and_its_error_end_with_their_image(page, tmp_path):
-    depth = np.pad(np.uint8(90 + 20 * make_quadrants(40, 72)[1]), 10)  # The padding may be a hole.
-    Image.fromarray(depth).save(tmp_path / "depth.png")
+    depth = np.pad(np.uint8(90 + 20 * make_quadrants(40, 72)[1]), 10)
+    Image.fromarray(depth).save(tmp_path / "holes.png")
+    Image.fromarray(depth[:, :40]).save(tmp_path / "depth.png")
     browser, error, requests = Browser(page, 1366, 768), page.locator("#banner p"), []
     browser.upload(make_quadrants()[0], tmp_path / "first.png")
-    page.locator("#second input[type=file]").set_input_files(tmp_path / "depth.png")
-    browser.wait_for_banner(re.compile(f'holes.*check "{HOLES_LABEL}".*--extra_missing -1'))
+    page.locator("#second input[type=file]").set_input_files(tmp_path / "holes.png")
+    browser.wait_for("200 superpixels, RGB + depth")
     browser.choose(HOLES_LABEL)
     browser.wait_for_command("--extra_missing 0")
-    browser.expect(error).to_be_hidden()
     browser.choose("RGB")  # A comparison is not a choice.
     browser.wait_for("200 superpixels")
     browser.choose("RGB + depth")
     browser.wait_for("200 superpixels, RGB + depth")
-    page.get_by_role("checkbox", name=HOLES_LABEL).uncheck()
-    browser.expect(error).to_be_visible()
+
+    browser.upload(make_quadrants(seed=2)[0], tmp_path / "other.png")
+    browser.wait_for("200 superpixels")
+    page.locator("#second input[type=file]").set_input_files(tmp_path / "depth.png")
+    browser.wait_for_banner("depth.png")
 
     page.on("request", lambda request: requests.append(request.post_data_buffer or b""))
     browser.upload(make_quadrants(seed=1)[0], tmp_path / "second.png")
