@@ -42,6 +42,7 @@ from ssn_superpixels import Segmenter
 from train_head import RECIPE
 
 BASE_PLUS, DINOV2 = "sam2.1-base-plus", "dinov2-small"
+ENCODER_NAMES = DEFAULT_ENCODER, BASE_PLUS, DINOV2
 SPIXEL_COUNTS = 50, 200
 N_TIMED_FRAMES = 6
 
@@ -118,7 +119,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
     register_example()
     models, train_set = {"fast": Segmenter.from_checkpoint("fast")}, BSDSDataset(args.bsds_root, "train")
-    for encoder in (DEFAULT_ENCODER, BASE_PLUS, DINOV2):
+    for encoder in ENCODER_NAMES:
         models[encoder] = train_head(encoder, train_set, args.train_iter, args.out_dir / encoder)
     images = BSDSDataset(args.bsds_root, "val")
     frames = DAVISDataset(args.davis_root, "train", max_frames=2)

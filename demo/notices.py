@@ -16,7 +16,6 @@ from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
 
-
 class Notice(NamedTuple):
     """An error or a confirmation, which the page shows at the top of the window."""
 

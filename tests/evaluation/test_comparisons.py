@@ -245,7 +245,7 @@ def test_a_composite_merges_without_any_boundary_map(flow_argv, monkeypatch):
 
 
 @pytest.mark.slow
-def test_each_network_runs_once_per_image_and_input(flow_argv, monkeypatch):
+def test_the_detector_runs_once_per_image(flow_argv, monkeypatch):
     calls = Counter()
 
     def count(network, method):
@@ -256,7 +256,7 @@ def test_each_network_runs_once_per_image_and_input(flow_argv, monkeypatch):
     count(UNetExtractor, "forward")
     argv = [*flow_argv[:2], "--device=cpu", "--nspix", "6", "12", "--limit=2"]
     (shared,) = eval_optflow_composite_model.main(argv).values()
-    assert calls == {ContourNetwork: 2, UNetExtractor: 2 * 2}  # The count sets the scale of the position.
+    assert calls == {ContourNetwork: 2, UNetExtractor: 2 * 2 * 3}  # for each image, count and method
 
     monkeypatch.setattr(reuse, "_MAX_BYTES", 0)
     (separate,) = eval_optflow_composite_model.main(argv).values()

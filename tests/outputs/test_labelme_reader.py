@@ -16,14 +16,16 @@ from scenes import make_two_disks
 # Qt and OpenCV bring conflicting libraries, so labelme runs in a process of its own.
 READER = """
 import json, sys
-import labelme
+from labelme._label_file import read_label_file
+from labelme._utils._image import img_data_to_arr
+from labelme._utils._mask import shapes_to_label
 
 results = []
 for name in sys.argv[1:]:
-    file = labelme.LabelFile(name)
-    shape = labelme.utils.img_data_to_arr(file.image_data).shape
+    file = read_label_file(filename=name)
+    shape = img_data_to_arr(file.image_data).shape
     values = {each["label"]: 1 for each in file.shapes}
-    _, instances = labelme.utils.shapes_to_label(shape, file.shapes, values)
+    _, instances = shapes_to_label(img_shape=shape, shapes=file.shapes, label_name_to_value=values)
     results.append(instances.tolist())
 print(json.dumps(results))
 """

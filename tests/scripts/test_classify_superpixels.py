@@ -246,8 +246,8 @@ def test_land_cover_from_one_geotiff_and_sample_polygons(caplog):
     assert set(columns["class"]) == set(names)
     assert columns["area_m2"].sum() == pytest.approx(12 * 320**2, rel=0.002)
     assert "ignore_label" not in caplog.text
-    classify_superpixels.main(command)
-    assert "`ignore_label` 0" in caplog.text
+    with pytest.raises(InputError, match="sample polygons.*`ignore_label` 0"):
+        classify_superpixels.main(command)
 
 
 @pytest.mark.slow

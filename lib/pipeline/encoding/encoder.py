@@ -137,12 +137,13 @@ class Encoder:
     ) -> list[PixelMaps]:
         """Return the maps of each image: the outputs of the networks, and the maps of its extra channels."""
         features, groups = _join_groups(encoding.features, given, plan)
+        fetched = [  # Each copy waits for the device, so it takes the whole batch.
+            None if maps is None else maps[:, 0].cpu().numpy()
+            for maps in (encoding.contours, encoding.extra_contours, encoding.boundaries)
+        ]
         batch = []
         for idx, (whole, picture, small, guidance) in enumerate(group):
-            contours, extra_contours, boundaries = (
-                None if maps is None else maps[idx, 0].cpu().numpy()
-                for maps in (encoding.contours, encoding.extra_contours, encoding.boundaries)
-            )
+            contours, extra_contours, boundaries = (None if maps is None else maps[idx] for maps in fetched)
             if boundaries is not None and not np.isfinite(boundaries.sum()):
                 raise InputError("the fusion network gives NaN; check its weights and the extra channels")
             if extra_contours is not None:

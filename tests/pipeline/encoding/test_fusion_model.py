@@ -103,7 +103,9 @@ def test_extra_weight_scales_both_outputs():
 def test_no_information_gives_exactly_the_rgb_result():
     rgb, zoom = load("fast")(IMAGE, 8).labels, np.dstack(np.indices(DISK.shape)) / 50 + 3
     np.testing.assert_array_equal(load("fast_flow", extra_weight=0)(IMAGE, 8, flow=FLOW).labels, rgb)
-    np.testing.assert_array_equal(load("fast_flow")(IMAGE, 8, flow=zoom).labels, rgb)
+    np.testing.assert_array_equal(load("fast_flow", reduce=2)(IMAGE, 8, flow=zoom).labels, rgb)
+    fine = load("fast", reduce=1)(IMAGE, 8).labels
+    np.testing.assert_array_equal(load("fast_flow")(IMAGE, 8, flow=zoom).labels, fine)
     model, scales, _, merging = build_channel_composite(load_model("fast"), 2)
     segmenter = Segmenter(model, scales, merging=merging)
     np.testing.assert_array_equal(
