@@ -5,9 +5,8 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
 - Three evenly spaced frames of each clip count, which lie at least four frames away from its ends.
 - The measure is the object IoU at 10 and at 50 superpixels. The masks are fitted body models, which miss hair
   and loose clothes, so higher counts would measure their errors.
-- The methods are SLIC, `fast`, the control, `fast_flow`, and `fast_flow` with a frame gap of 4. The models
-  have their default settings, and SLIC has those of baselines.py. It cannot produce an exact number, so the
-  closest of three tries counts.
+- The methods are SLIC, `fast`, the control and `fast_flow`. The models have their default settings, and SLIC
+  has those of baselines.py. It cannot produce an exact number, so the closest of three tries counts.
 - Among several controls, the one with the highest mean of both scores on the development titles counts.
 
 Scores are averaged over the frames of a title, and then over the titles. Standard errors treat each title as
@@ -25,7 +24,7 @@ from tempfile import TemporaryDirectory
 from tqdm import tqdm
 
 from benchmarks.benchmark_extra_channels import read_frame
-from benchmarks.benchmark_frame_gap import GAP, choose_frames
+from benchmarks.benchmark_frame_gap import choose_frames
 from benchmarks.benchmark_test_sets import (
     FLOW_MODEL,
     Score,
@@ -41,24 +40,18 @@ from lib import cli
 from lib.cli.types import existing_dir, weight_file
 from lib.evaluation.tables import Row, group, write_csv
 from lib.metrics import score_label_maps
-from lib.optflow.settings import choose_flow_settings
-from lib.optflow.sources import flows_of_images
 from ssn_superpixels import Segmenter
 
 N_FRAMES = 3  # per clip
 SPIXEL_COUNTS = 10, 50
-WITH_GAP = f"{FLOW_MODEL} with a gap of {GAP}"
 
 
 def score_frame(video: Video, idx: int, models: Mapping[str, Segmenter]) -> Iterator[Score]:
     """Yield the object IoU of each method, SLIC's number of superpixels, and the speed of the motion."""
     sample = read_frame(video.name, video.frames, idx, video.read_labels(idx).astype(int))
-    settings = choose_flow_settings(models[FLOW_MODEL].model, frame_gap=GAP)
-    distant_flow = flows_of_images([video.frames[idx]], settings)[0].read(sample.gt_labels.shape)
     for count in SPIXEL_COUNTS:
         label_maps = {"SLIC": match_count(sample, count)}
         label_maps |= {name: segment(model, sample, count).labels for name, model in models.items()}
-        label_maps[WITH_GAP] = models[FLOW_MODEL](sample.image_rgb, count, flow=distant_flow).labels
         metrics = ["mean_iou_foreground", "n_spixels"]
         results = score_label_maps(list(label_maps.values()), sample.image_rgb, [sample.gt_labels], metrics)
         for name, scores in zip(label_maps, results, strict=True):

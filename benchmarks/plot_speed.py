@@ -16,7 +16,6 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, LogLocator
 
-from benchmarks.benchmark_jhmdb import WITH_GAP
 from benchmarks.benchmark_test_sets import FLOW_MODEL
 from lib import cli
 from lib.evaluation.tables import group, standard_error
@@ -28,14 +27,14 @@ GAIN_TICKS = -0.5, -0.2, -0.1, -0.05, 0, 0.05, 0.1, 0.2, 0.5
 NAMES = {"segtrack": "SegTrack v2", "visal": "ViSal"}
 
 
-def read_gains(path: Path, method: str) -> np.ndarray:
-    """Return the speed of each video and the gain of a method on it, (n_videos, 2), from slow to fast."""
+def read_gains(path: Path) -> np.ndarray:
+    """Return the speed of each video and the gain on it, (n_videos, 2), from slow to fast."""
     with path.open(newline="") as file:
         videos = group(csv.DictReader(file), ["video"])
     measure, points = f"object IoU at {N_SPIXELS}", []
     for rows in videos.values():
         scores = {(row["method"], row["measure"]): float(row["score"] or "nan") for row in rows}
-        points.append((scores["DIS", "speed"], scores[method, measure] - scores["control", measure]))
+        points.append((scores["DIS", "speed"], scores[FLOW_MODEL, measure] - scores["control", measure]))
     return np.array(sorted(point for point in points if np.isfinite(point).all()))
 
 
@@ -46,16 +45,15 @@ def plot_gains(titles: Path, videos: Sequence[Path]) -> Figure:
     axes.set_xscale("log")
     axes.set_yscale("symlog", linthresh=LINEAR_GAIN, linscale=2)
     axes.axhline(0, color="gray", linewidth=0.8)
-    for method in (FLOW_MODEL, WITH_GAP):
-        gains = read_gains(titles, method)
-        groups = np.array_split(gains, min(N_GROUPS, len(gains)))
-        speeds = [np.median(each[:, 0]) for each in groups]
-        means = [each[:, 1].mean() for each in groups]
-        errors = [standard_error(each[:, 1].tolist()) or 0 for each in groups]
-        axes.errorbar(speeds, means, errors, marker="o", capsize=3, label=f"J-HMDB, {method}")
+    gains = read_gains(titles)
+    groups = np.array_split(gains, min(N_GROUPS, len(gains)))
+    speeds = [np.median(each[:, 0]) for each in groups]
+    means = [each[:, 1].mean() for each in groups]
+    errors = [standard_error(each[:, 1].tolist()) or 0 for each in groups]
+    axes.errorbar(speeds, means, errors, marker="o", capsize=3, label="titles of J-HMDB")
     for path, marker in zip(videos, cycle("x^")):
-        label = f"a video of {NAMES.get(path.stem, path.stem)}, {FLOW_MODEL}"
-        axes.plot(*read_gains(path, FLOW_MODEL).T, marker, color="0.45", fillstyle="none", label=label)
+        label = f"a video of {NAMES.get(path.stem, path.stem)}"
+        axes.plot(*read_gains(path).T, marker, color="0.45", fillstyle="none", label=label)
     axes.yaxis.set_major_locator(FixedLocator(GAIN_TICKS))
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     for axis in (axes.xaxis, axes.yaxis):

@@ -79,10 +79,11 @@ def test_only_the_flow_model_gets_flow_and_a_title_has_one_score(source, monkeyp
     four_stripes = 4 * np.indices(SHAPE)[0] // SHAPE[0]
     monkeypatch.setattr(VIDEO_SLIC[10], "label", lambda *_, **__: four_stripes)
     rows = benchmark_jhmdb.main(["jhmdb", str(source), "--control=fast"])
-    fast, control, (_, near), (_, far) = calls[:4]
+    fast, control, (takes_flow, speed) = calls[:3]
     assert fast == control == (False, None)
-    assert far > 2 * near
-    methods = "SLIC", "SLIC", "fast", "control", "fast_flow", benchmark_jhmdb.WITH_GAP, "DIS"
+    assert takes_flow
+    assert speed > 0
+    methods = "SLIC", "SLIC", "fast", "control", "fast_flow", "DIS"
     assert [(row["video"], row["method"]) for row in rows] == [("Eden", method) for method in methods]
     assert (rows[1]["measure"], rows[1]["score"]) == ("superpixels at 10", 4)
 
@@ -130,12 +131,12 @@ def test_the_plot_groups_the_titles_by_their_speed(tmp_path, monkeypatch):
     rows = []
     for speed in (4, 1, 3, 2):
         rows.append({"video": speed, "method": "DIS", "measure": "speed", "score": speed})
-        scores = {"control": 0.5, "fast_flow": 0.5 + speed / 10, benchmark_jhmdb.WITH_GAP: 0.5}
+        scores = {"control": 0.5, "fast_flow": 0.5 + speed / 10}
         for method, score in scores.items():
             rows.append({"video": speed, "method": method, "measure": "object IoU at 10", "score": score})
     write_csv(tmp_path / "jhmdb.csv", rows)
     figure = plot_speed.main([str(tmp_path / "jhmdb.csv"), f"--out={tmp_path / 'speed.png'}"])
-    (default, *_), _ = figure.axes[0].containers
+    ((default, *_),) = figure.axes[0].containers
     np.testing.assert_allclose(default.get_xydata(), [(1.5, 0.15), (3.5, 0.35)])
 
 

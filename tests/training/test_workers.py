@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 import torch
 from PIL import Image
-from torch.utils.data import DataLoader
 
 import train_base_model
 from lib.datasets.folder import FolderDataset
@@ -78,9 +77,7 @@ def test_requested_workers_are_not_dropped():
 @pytest.mark.skipif(sys.platform != "linux", reason="needs forked workers")
 @pytest.mark.parametrize(("n_free", "warns"), [(10_000, True), (10_000_000, False)])
 def test_workers_stop_before_the_shared_memory_is_full(n_free, warns, monkeypatch, caplog):
-    monkeypatch.setattr(
-        "lib.datasets.loaders.DataLoader", partial(DataLoader, multiprocessing_context="fork")
-    )
+    monkeypatch.setattr("torch.multiprocessing.Process", multiprocessing.get_context("fork").Process)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=n_free))
     assert len(list(load(TrainingCrops, n_workers=1, optional_workers=True))) == RECIPE.n_steps
     assert ("--shm-size" in caplog.text) == warns
