@@ -80,6 +80,11 @@ def test_an_enlarged_image_gives_the_encoder_the_input_of_a_doubled_one():
     assert enlarged.labels[::2, ::2].shape == FRAME.shape[:2]
 
 
+def test_a_fourfold_480p_frame_doubles_the_resolution_of_the_encoder():
+    """This is the upgrade step for `reduce=1`. The outputs of the head are as large as the original frame."""
+    assert factors(Segmenter.from_checkpoint("accurate"), (4 * 480, 4 * 854)) == (4, 4)
+
+
 def test_a_still_frame_gives_the_rgb_result_at_the_new_resolution():
     still = Segmenter.from_checkpoint("fast_flow")(FRAME, 30, flow=0 * FLOW)
     np.testing.assert_array_equal(still.labels, Segmenter.from_checkpoint("fast", reduce=1)(FRAME, 30).labels)
