@@ -81,7 +81,7 @@ def test_an_enlarged_image_gives_the_encoder_the_input_of_a_doubled_one():
 
 
 def test_a_fourfold_480p_frame_doubles_the_resolution_of_the_encoder():
-    """This is the upgrade step for `reduce=1`. The outputs of the head are as large as the original frame."""
+    """The upgrade step for `reduce=1` gives outputs of the head at the size of the original frame."""
     assert factors(Segmenter.from_checkpoint("accurate"), (4 * 480, 4 * 854)) == (4, 4)
 
 
