@@ -34,6 +34,7 @@ _MIN_OBJECT_AREA = 16  # in pixels; smaller components are noise of the annotati
 _MAX_SCRIBBLE_AREA, _MAX_SCRIBBLE_WIDTH = 0.2, 0.06
 # The image gradient on the outlines of real objects is at least this many times the gradient nearby.
 _MIN_EDGE_RATIO = 1.1
+_CLEAR_EDGE_RATIO = 2  # From this ratio on, the outlines were certainly drawn along the objects.
 _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin objects also look like scribbles
 # A wide shape is a sample of its surroundings if their mean colors differ by at most this many standard
 # deviations. The second limit applies to shapes that were evidently placed in a homogeneous area. Lower
@@ -76,19 +77,26 @@ def reject_strokes(*datasets: FolderDataset) -> None:
     """
     if any(each.ignore_label is not None or each.background is not None for each in datasets):
         return
-    n_with_objects, scribbled = 0, []
+    edge_ratios, scribbled, strokes = [], [], []  # of the images with objects
     for dataset in datasets:
         for idx in _sample_indices(dataset):
             # Most masks pass by the image alone, so the flow and the extra channels are read later.
             image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
             if _has_two_labels(image.annotations[0]):
-                n_with_objects += 1
                 background, is_object = _find_objects(image.annotations[0])
+                edge_ratios.append(
+                    _edge_ratio(is_object, image.annotations[0] == background, image.image_rgb)
+                )
                 if _is_scribbled(image, background, is_object) and (
                     not dataset.extras or _is_scribbled(dataset[idx], background, is_object)
                 ):
                     scribbled.append((image.name, background))
-    if len(scribbled) > _MAX_SCRIBBLED_FRACTION * n_with_objects:
+                    if _are_strokes(is_object):
+                        strokes.append((image.name, background))
+    limit = _MAX_SCRIBBLED_FRACTION * len(edge_ratios)
+    if sum(ratio > _CLEAR_EDGE_RATIO for ratio in edge_ratios) > limit:
+        scribbled = strokes  # Many objects are outlined whole, so the other wide shapes are camouflaged ones.
+    if len(scribbled) > limit:
         text = _describe_scribbles(*scribbled[0])
         raise InputError(f"{text}; if the masks are complete, give it an unused label such as -1")
 
@@ -169,15 +177,8 @@ def _are_samples(
 
     Vessels, roads and small cells are sparse and thin too, but their outlines lie on edges.
     """
-    is_outline = find_boundaries(is_object) & find_boundaries(is_background)
-    is_near = maximum_filter(is_outline, 2 * _REACH + 1) & ~maximum_filter(is_outline, 5)
-    if not is_near.any():
-        return False
-    (box,) = ndimage.find_objects(np.uint8(is_near | is_outline))  # The gradient takes most of the time.
-    planes = np.moveaxis(channels[box], 2, 0)
-    gradient = reduce(np.add, (gaussian_gradient_magnitude(each.astype(np.float32), 1) for each in planes))
-    on_outline, nearby = gradient[is_outline[box]].mean(), gradient[is_near[box]].mean()
-    if on_outline > _MIN_EDGE_RATIO * nearby:
+    edge_ratio = _edge_ratio(is_object, is_background, channels)
+    if edge_ratio > _MIN_EDGE_RATIO:
         return False
     if _are_strokes(is_object):
         return True
@@ -185,9 +186,22 @@ def _are_samples(
     if 10 * clear_border(is_object).sum() < is_object.sum():
         return False
     shapes = label(np.where(is_object, labels, VOID), background=VOID)
-    return _resemble_surroundings(
-        shapes, is_background, channels, avoid_edges=on_outline < _MAX_PLACED_RATIO * nearby
-    )
+    return _resemble_surroundings(shapes, is_background, channels, avoid_edges=edge_ratio < _MAX_PLACED_RATIO)
+
+
+def _edge_ratio(is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> float:
+    """Return the mean gradient of channels (H, W, C) on the outlines of objects, relative to that nearby."""
+    is_outline = find_boundaries(is_object) & find_boundaries(is_background)
+    is_near = maximum_filter(is_outline, 2 * _REACH + 1) & ~maximum_filter(is_outline, 5)
+    if not is_near.any():
+        return math.inf
+    (box,) = ndimage.find_objects(np.uint8(is_near | is_outline))  # The gradient takes most of the time.
+    planes = np.moveaxis(channels[box], 2, 0)
+    gradient = reduce(np.add, (gaussian_gradient_magnitude(each.astype(np.float32), 1) for each in planes))
+    on_outline, nearby = float(gradient[is_outline[box]].mean()), float(gradient[is_near[box]].mean())
+    if nearby == 0:  # a drawing without noise
+        return math.inf if on_outline else 1
+    return on_outline / nearby
 
 
 def _resemble_surroundings(

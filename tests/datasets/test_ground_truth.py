@@ -106,3 +106,16 @@ def test_a_loose_outline_is_not_a_sample_polygon(tmp_path):
     radius = np.hypot(ROWS - 30, COLS - 30)
     image = np.random.default_rng(0).normal(80 + 100 * (radius < 15), 10)
     reject_strokes(FolderDataset(write_dataset(tmp_path, image, radius < 20)))
+
+
+def test_camouflaged_objects_pass_among_objects_with_clear_outlines(tmp_path):
+    rng, disk = np.random.default_rng(0), np.hypot(*(np.indices((48, 48)) - 22)) < 12
+    for kind in ("images", "masks"):
+        (tmp_path / kind).mkdir()
+    for idx, contrast in enumerate([0, 0, 120, 120]):
+        image = rng.normal(80, 6, (48, 48, 3)) + contrast * disk[..., None]
+        Image.fromarray(np.uint8(image)).save(tmp_path / f"images/{'abcd'[idx]}.png")
+        Image.fromarray(disk).save(tmp_path / f"masks/{'abcd'[idx]}.png")
+    reject_strokes(FolderDataset(tmp_path))
+    with pytest.raises(InputError, match="sample polygons"):
+        reject_strokes(FolderDataset(tmp_path).subset([0, 1]))
