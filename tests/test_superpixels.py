@@ -1,7 +1,5 @@
 """Statistics and graphs of superpixels."""
 
-import importlib
-
 import numpy as np
 import pytest
 import torch
@@ -116,14 +114,6 @@ def test_graph_keeps_the_device_and_the_gradients_of_pooled_features(device):
     assert {tensor.device.type for tensor in graph} == {device.type}
     graph.node_features[0, 1].backward()
     np.testing.assert_allclose(features.grad[0].cpu(), [0 * LABELS, (LABELS == 0) / 4])
-
-
-@pytest.fixture
-def data_module():
-    try:
-        return importlib.import_module("torch_geometric.data")
-    except (ImportError, AttributeError) as error:  # it may lack what it needs of the newest PyTorch
-        pytest.skip(f"needs PyTorch Geometric ({error})")
 
 
 @pytest.mark.slow  # the import

@@ -121,7 +121,7 @@ def need(package: str, hint: str) -> ModuleType:
     """Import a package; raise `InputError` if it is missing: `hint` says what needs it, and how to get it."""
     try:
         return importlib.import_module(package)
-    except (ImportError, OSError) as error:
+    except (ImportError, OSError, AttributeError) as error:  # The last comes from a mismatch of versions.
         if isinstance(error, ModuleNotFoundError) and package.startswith(error.name or package):
             raise InputError(hint) from error
         raise InputError(
