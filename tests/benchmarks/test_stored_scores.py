@@ -5,31 +5,25 @@ from functools import cache
 
 import numpy as np
 import pytest
-from scipy.stats import sem, ttest_1samp
+from scipy.stats import sem
 
 from lib.cli import REPO_ROOT
 
-GAIN = "gain"  # of `fast_flow` over the control
 BOTH = "segtrack", "visal"
+COUNTS = {"jhmdb": (10, 50), "jhmdb_development": (10, 50), "davis_240p": (200,)}  # Others have all three.
 
 
 def columns(datasets, measure, counts):
     return [(dataset, f"{measure} {count}") for dataset in datasets for count in counts]
 
 
-JHMDB = columns(["jhmdb"], "object IoU at", [10, 50])
-SUPERPIXELS = columns(BOTH, "object IoU at", [10, 50, 200])
 CLICKS = columns(BOTH, "IoU after click", [1, 3, 5])
 PROPAGATION = [(dataset, measure) for dataset in BOTH for measure in "JF"]
 MOVING_OBJECTS = [(dataset, f"{measure} without a mask") for dataset, measure in PROPAGATION]
 
 # Each table has its columns, and the text with which the title of each method's row ends.
-MODELS = {"fast": "`fast`", "control": "control", "fast_flow": "`fast_flow`"}
-JHMDB_ROWS = {"control": "#the-control)", "fast_flow with a gap of 4": "--frame_gap 4`"}
 TABLES = {
-    "J-HMDB": (JHMDB, {"SLIC": "SLIC", **MODELS, GAIN: "over the control", **JHMDB_ROWS}),
-    "superpixels": (SUPERPIXELS, {"SLIC": "SLIC", **MODELS, GAIN: "over<br>the control"}),
-    "clicks": (CLICKS, MODELS),
+    "clicks": (CLICKS, {"fast": "`fast`", "control": "control", "fast_flow": "`fast_flow --reduce 2`"}),
     "propagation": (PROPAGATION, {"copying": "copying the mask", "fast_flow": "`fast_flow`"}),
     "moving objects": (
         MOVING_OBJECTS,
@@ -48,24 +42,71 @@ def read_scores(dataset):
     return scores
 
 
-def read_gains(dataset, measure):
-    """Return the gain of `fast_flow` over the control in each video."""
-    scores = read_scores(dataset)
-    control = scores[measure, "control"]
-    return np.array([score - control[video] for video, score in scores[measure, "fast_flow"].items()])
+def read_ious(dataset, count, method):
+    """Return the object IoU of the videos in the order of their names."""
+    videos = read_scores(f"accurate_{dataset}")[f"object IoU at {count}", method]
+    return np.array([videos[name] for name in sorted(videos)])
+
+
+def read_control(dataset, count, name):
+    """Return the scores of a control at the resolution that is better on development data."""
+    development = dataset
+    if dataset in ("jhmdb", *BOTH):
+        development = "davis_240p" if count == 200 else "jhmdb_development"
+    better = max(name, f"halved {name}", key=lambda each: read_ious(development, count, each).mean())
+    return read_ious(dataset, count, better)
+
+
+def format_gain(gains):
+    return f"{np.mean(gains):+z.3f} ± {sem(gains):.3f}".replace("+0.000", "0.000")
+
+
+def motion_cells(dataset, count):
+    cells = []
+    for model, name in (("fast_flow", "control"), ("accurate_flow", "control with head")):
+        ours, control = read_ious(dataset, count, model), read_control(dataset, count, name)
+        cells += [f"{control.mean():.3f}", f"{ours.mean():.3f}", format_gain(ours - control)]
+    return cells
+
+
+def resolution_cells(dataset, count):
+    is_halved = dataset in ("davis", "davis2017")
+    names = ("fast_flow --reduce 1", "fast_flow") if is_halved else ("fast_flow", "fast_flow --reduce 2")
+    names += "accurate_flow", "accurate_flow --reduce 2"
+    full, half, accurate_full, accurate_half = (read_ious(dataset, count, name) for name in names)
+    gains = full - half, full - read_control(dataset, count, "control"), accurate_full - accurate_half
+    return [f"{full.mean():.3f}", *map(format_gain, gains)]
+
+
+def rgb_cells(dataset, count):
+    fast, accurate = (read_ious(dataset, count, name) for name in ("fast", "accurate"))
+    return [f"{fast.mean():.3f}", f"{accurate.mean():.3f}", format_gain(accurate - fast)]
 
 
 def format_cell(dataset, measure, method):
-    if method != GAIN:
-        values = list(read_scores(dataset)[measure, method].values())
-        return f"{np.mean(values):.3f} ± {sem(values):.3f}"
-    gains = read_gains(dataset, measure)
-    return f"{np.mean(gains):+z.3f} ± {sem(gains):.3f}".replace("+0.000", "0.000")
+    values = list(read_scores(dataset)[measure, method].values())
+    return f"{np.mean(values):.3f} ± {sem(values):.3f}"
 
 
 @pytest.mark.parametrize(("dataset", "n_videos"), [("jhmdb", 219), ("segtrack", 10), ("visal", 17)])
 def test_every_method_has_a_score_for_every_video(dataset, n_videos):
-    assert {len(videos) for videos in read_scores(dataset).values()} == {n_videos}
+    for name in (dataset, f"accurate_{dataset}"):
+        assert {len(videos) for videos in read_scores(name).values()} == {n_videos}
+
+
+@pytest.mark.parametrize(
+    ("list_cells", "datasets"),
+    [
+        (motion_cells, ["jhmdb", *BOTH, "davis", "davis2017"]),
+        (resolution_cells, ["davis", "davis2017", "davis_240p", "jhmdb_development"]),
+        (rgb_cells, ["jhmdb", *BOTH, "davis"]),
+    ],
+)
+def test_the_rows_of_the_superpixels(list_cells, datasets):
+    page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    for dataset in datasets:
+        for count in COUNTS.get(dataset, (10, 50, 200)):
+            assert page.count(f"| {' | '.join(list_cells(dataset, count))} |\n") == 1, (dataset, count)
 
 
 @pytest.mark.parametrize("table", TABLES)
@@ -76,27 +117,17 @@ def test_the_rows_of_the_manual(table):
         assert page.count(f"{title} | {' | '.join(cells)} |\n") == 1, (method, cells)
 
 
-def test_the_rows_of_the_readme():
-    page = (REPO_ROOT / "README.md").read_text("utf-8")
-    for model in ("fast", "accurate"):
-        names = model, f"{model}_flow"
-        cells = [format_cell("accurate_jhmdb", "object IoU at 50", name).split()[0] for name in names]
-        assert f"`{model}` and `{model}_flow` | {' | '.join(cells)} |\n" in page
+@pytest.mark.parametrize("count", [10, 50])
+def test_the_rows_of_the_readme(count):
+    page, cells = (REPO_ROOT / "README.md").read_text("utf-8"), motion_cells("jhmdb", count)
+    for model, own in (("fast_flow", cells[:3]), ("accurate_flow", cells[3:])):
+        assert f"| `{model}` | {count} | {' | '.join(own)} |\n" in page
 
 
-def test_the_loss_on_visal():
-    gains = read_gains("visal", "object IoU at 200")
-    assert ttest_1samp(gains, 0).pvalue < 0.05
-    assert f"loss in {np.sum(gains < 0)} of the 17 videos" in (REPO_ROOT / "docs/results.md").read_text(
-        "utf-8"
-    )
-
-
-def test_the_median_gain_and_the_titles_that_gain():
+def test_the_titles_that_gain():
+    coarse, fine = (read_ious("jhmdb", n, "fast_flow") > read_control("jhmdb", n, "control") for n in (10, 50))
     page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
-    coarse, fine = (read_gains(*column) for column in JHMDB)
-    assert f"| median gain | {np.median(coarse):+.3f} | {np.median(fine):+.3f} |" in page
-    assert f"| titles that improve, of 219 | {np.sum(coarse > 0)} | {np.sum(fine > 0)} |" in page
+    assert f"improves {coarse.sum()} and {fine.sum()} of the 219 titles" in page
 
 
 @pytest.mark.parametrize(
