@@ -84,9 +84,8 @@ def reject_strokes(*datasets: FolderDataset) -> None:
             image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
             if _has_two_labels(image.annotations[0]):
                 background, is_object = _find_objects(image.annotations[0])
-                edge_ratios.append(
-                    _edge_ratio(is_object, image.annotations[0] == background, image.image_rgb)
-                )
+                is_background = image.annotations[0] == background
+                edge_ratios.append(_edge_ratio(is_object, is_background, image.image_rgb))
                 if _is_scribbled(image, background, is_object) and (
                     not dataset.extras or _is_scribbled(dataset[idx], background, is_object)
                 ):

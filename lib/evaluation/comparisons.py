@@ -54,9 +54,8 @@ class Comparison(NamedTuple):
         samples = self.ours.samples
         row["samples"] = int(samples.max()) + 1
         for metric in self.ours.metrics:
-            differences = list_scores(self.ours.rows, metric.name) - list_scores(
-                self.theirs.rows, metric.name
-            )
+            minuend, subtrahend = (list_scores(run.rows, metric.name) for run in self)
+            differences = minuend - subtrahend
             row[metric.name] = mean(differences)
             row[error_column(metric.name)] = standard_error(differences, samples)
             if metric.higher_is_better is not None and not np.isnan(differences).all():

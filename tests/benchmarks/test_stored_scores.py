@@ -125,7 +125,9 @@ def test_the_rows_of_the_readme(count):
 
 
 def test_the_titles_that_gain():
-    coarse, fine = (read_ious("jhmdb", n, "fast_flow") > read_control("jhmdb", n, "control") for n in (10, 50))
+    coarse, fine = (
+        read_ious("jhmdb", n, "fast_flow") > read_control("jhmdb", n, "control") for n in (10, 50)
+    )
     page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
     assert f"improves {coarse.sum()} and {fine.sum()} of the 219 titles" in page
 

@@ -238,9 +238,7 @@ def test_an_erased_object_stays_away_and_the_command_agrees(propagated, tmp_path
     assert [(mask == 1).any() for mask in masks[[0, 2, 3, 4]]] == [True, False, False, False]
     assert min(iou(masks[idx] == 2, TRUTH[idx] == 2) for idx in range(5)) > 0.85
     np.testing.assert_array_equal(run_command(video, marks, tmp_path / "unpacked"), masks)
-    packed = shutil.make_archive(
-        tmp_path / "again", "zip", tmp_path / "unpacked"
-    )  # with the command's results
+    packed = shutil.make_archive(tmp_path / "again", "zip", tmp_path / "unpacked")  # with the new results
     assert video.load(Path(packed), SETTINGS)[1] == marks.names
 
 
