@@ -212,7 +212,7 @@ def draw_diagram(model: FusionSSNModel, panels: dict[str, np.ndarray]) -> Figure
 
 
 if __name__ == "__main__":
-    fast_flow = Segmenter.from_checkpoint("fast_flow")
+    fast_flow = Segmenter.from_checkpoint("fast_flow", reduce=2)
     diagram = draw_diagram(fast_flow.model, compute_panels(fast_flow))
     width, height = FIGURE_SIZE
     for name, bottom, top in (("flow_model.jpg", DIVISION, height), ("fusion_network.jpg", 0, DIVISION)):

@@ -38,7 +38,7 @@ def test_depth_finds_an_object_that_color_does_not_show(tmp_path, capsys):
 
 
 def test_frames_of_a_video_are_one_sample():
-    others = dict.fromkeys(["accuracy", "relative_time", *benchmark.REGULARITY_METRICS], 1.0)
+    others = dict.fromkeys(["accuracy", "seconds", "relative_time", *benchmark.REGULARITY_METRICS], 1.0)
     gains = [("bear", 0.0), ("bear", 0.2), ("bear", 0.1), ("car", 0.3)]
     result = benchmark.summarize([{"scene": scene, "gain": gain, **others} for scene, gain in gains])
     assert (result.gain, result.gain_error, result.n_scenes) == pytest.approx((0.2, 0.1, 2))
