@@ -4,7 +4,7 @@ import logging
 import math
 import statistics
 from collections.abc import Mapping
-from functools import reduce
+from functools import partial, reduce
 
 import numpy as np
 from scipy import ndimage
@@ -34,13 +34,15 @@ _MIN_OBJECT_AREA = 16  # in pixels; smaller components are noise of the annotati
 _MAX_SCRIBBLE_AREA, _MAX_SCRIBBLE_WIDTH = 0.2, 0.06
 # The image gradient on the outlines of real objects is at least this many times the gradient nearby.
 _MIN_EDGE_RATIO = 1.1
-_CLEAR_EDGE_RATIO = 2  # From this ratio on, the outlines were certainly drawn along the objects.
 _MAX_SCRIBBLED_FRACTION = 1 / 3  # of the images; a few coarse masks of thin objects also look like scribbles
 # A wide shape is a sample of its surroundings if their mean colors differ by at most this many standard
 # deviations. The second limit applies to shapes that were evidently placed in a homogeneous area. Lower
 # limits miss samples in textures, and higher ones reject loose outlines of whole objects.
 _MAX_CONTRAST, _MAX_PLACED_CONTRAST = 0.2, 0.5
 _MAX_PLACED_RATIO = 0.85  # of the gradient on such outlines to that nearby, or of their spread to the image's
+# A shape above this fraction of the image is a whole object, perhaps a camouflaged one, unless its colors
+# have less than this fraction of the spread of the image.
+_MAX_SAMPLE_AREA, _MAX_LARGE_SPREAD = 0.1, 0.3
 _REACH = 7  # pixels from an outline that count as its surroundings
 
 
@@ -77,25 +79,18 @@ def reject_strokes(*datasets: FolderDataset) -> None:
     """
     if any(each.ignore_label is not None or each.background is not None for each in datasets):
         return
-    edge_ratios, scribbled, strokes = [], [], []  # of the images with objects
+    n_with_objects, scribbled = 0, []
     for dataset in datasets:
         for idx in _sample_indices(dataset):
             # Most masks pass by the image alone, so the flow and the extra channels are read later.
             image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
             if _has_two_labels(image.annotations[0]):
                 background, is_object = _find_objects(image.annotations[0])
-                is_background = image.annotations[0] == background
-                edge_ratios.append(_edge_ratio(is_object, is_background, image.image_rgb))
-                if _is_scribbled(image, background, is_object) and (
-                    not dataset.extras or _is_scribbled(dataset[idx], background, is_object)
-                ):
+                n_with_objects += 1
+                check = partial(_is_scribbled, background=background, is_object=is_object, is_strict=True)
+                if check(image) and (not dataset.extras or check(dataset[idx])):
                     scribbled.append((image.name, background))
-                    if _are_strokes(is_object):
-                        strokes.append((image.name, background))
-    limit = _MAX_SCRIBBLED_FRACTION * len(edge_ratios)
-    if sum(ratio > _CLEAR_EDGE_RATIO for ratio in edge_ratios) > limit:
-        scribbled = strokes  # Many objects are outlined whole, so the other wide shapes are camouflaged ones.
-    if len(scribbled) > limit:
+    if len(scribbled) > _MAX_SCRIBBLED_FRACTION * n_with_objects:
         text = _describe_scribbles(*scribbled[0])
         raise InputError(f"{text}; if the masks are complete, give it an unused label such as -1")
 
@@ -138,11 +133,17 @@ def _find_objects(labels: np.ndarray) -> tuple[int, np.ndarray]:
     return background, (labels != background) & (labels != VOID)
 
 
-def _is_scribbled(image: SegmentedImage, background: int, is_object: np.ndarray) -> bool:
-    """Return True if the objects ignore the edges of the image and of any extra channels."""
+def _is_scribbled(
+    image: SegmentedImage, background: int, is_object: np.ndarray, *, is_strict: bool = False
+) -> bool:
+    """Return True if the objects ignore the edges of the image and of any extra channels.
+
+    If `is_strict`, shapes that may well be camouflaged objects do not count.
+    """
     labels, extra = image.annotations[0], [] if image.extra is None else [fill_holes(image.extra)]
     return all(
-        _are_samples(labels, is_object, labels == background, each) for each in (image.image_rgb, *extra)
+        _are_samples(labels, is_object, labels == background, each, is_strict)
+        for each in (image.image_rgb, *extra)
     )
 
 
@@ -170,7 +171,11 @@ def _resolving_area(labels: np.ndarray, is_object: np.ndarray) -> float:
 
 
 def _are_samples(
-    labels: np.ndarray, is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray
+    labels: np.ndarray,
+    is_object: np.ndarray,
+    is_background: np.ndarray,
+    channels: np.ndarray,
+    is_strict: bool,
 ) -> bool:
     """Return True for strokes or polygons whose outlines ignore the edges of channels (H, W, C).
 
@@ -185,7 +190,24 @@ def _are_samples(
     if 10 * clear_border(is_object).sum() < is_object.sum():
         return False
     shapes = label(np.where(is_object, labels, VOID), background=VOID)
-    return _resemble_surroundings(shapes, is_background, channels, avoid_edges=edge_ratio < _MAX_PLACED_RATIO)
+    if is_strict:
+        shapes = _drop_camouflaged(shapes, channels)
+    n_alike = _count_alike(shapes, is_background, channels, avoid_edges=edge_ratio < _MAX_PLACED_RATIO)
+    return bool(2 * n_alike > np.count_nonzero(is_object))
+
+
+def _drop_camouflaged(shapes: np.ndarray, channels: np.ndarray) -> np.ndarray:
+    """Return the numbered `shapes` (H, W) without those that look like the whole image (H, W, C).
+
+    A sample stands for an area that differs from others. A large shape must also be homogeneous.
+    """
+    numbers, planes = np.arange(1, shapes.max() + 1), np.moveaxis(channels.astype(np.float64), 2, 0)
+    means = np.array([ndimage.mean(each, shapes, numbers) - each.mean() for each in planes])
+    spreads = np.array([ndimage.standard_deviation(each, shapes, numbers) for each in planes])
+    is_distinct = (np.abs(means) > _MAX_PLACED_CONTRAST * spreads).any(axis=0)
+    is_small = np.bincount(shapes.ravel())[1:] < _MAX_SAMPLE_AREA * shapes.size
+    is_homogeneous = spreads.sum(axis=0) < _MAX_LARGE_SPREAD * planes.std(axis=(1, 2)).sum()
+    return shapes * np.isin(shapes, numbers[is_distinct & (is_small | is_homogeneous)])
 
 
 def _edge_ratio(is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> float:
@@ -203,12 +225,14 @@ def _edge_ratio(is_object: np.ndarray, is_background: np.ndarray, channels: np.n
     return on_outline / nearby
 
 
-def _resemble_surroundings(
+def _count_alike(
     shapes: np.ndarray, is_background: np.ndarray, channels: np.ndarray, *, avoid_edges: bool
-) -> bool:
-    """Return True if most of the numbered `shapes` (H, W), by area, look like the background around them."""
+) -> int:
+    """Return the area of the numbered `shapes` (H, W) that look like the background around them."""
     rings = maximum_filter(shapes, 2 * _REACH + 1) * is_background
     numbers = np.unique(rings[rings > 0])
+    if len(numbers) == 0:
+        return 0
 
     def compare(planes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the contrast of each shape to its ring, and their common spread, (planes, shapes)."""
@@ -224,7 +248,7 @@ def _resemble_surroundings(
     is_alike = (contrasts <= limits).all(axis=0)
     contrasts, spreads = compare(np.abs(np.gradient(planes.mean(axis=0))))  # A texture may set a shape apart.
     is_alike &= (contrasts <= _MAX_PLACED_CONTRAST * spreads).all(axis=0)
-    return bool(2 * np.count_nonzero(np.isin(shapes, numbers[is_alike])) > np.count_nonzero(shapes))
+    return int(np.count_nonzero(np.isin(shapes, numbers[is_alike])))
 
 
 def _are_strokes(is_object: np.ndarray) -> bool:

@@ -1,5 +1,7 @@
 """Label maps that are not segmentations, and segmentations that resemble them."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -108,14 +110,12 @@ def test_a_loose_outline_is_not_a_sample_polygon(tmp_path):
     reject_strokes(FolderDataset(write_dataset(tmp_path, image, radius < 20)))
 
 
-def test_camouflaged_objects_pass_among_objects_with_clear_outlines(tmp_path):
-    rng, disk = np.random.default_rng(0), np.hypot(*(np.indices((48, 48)) - 22)) < 12
-    for kind in ("images", "masks"):
-        (tmp_path / kind).mkdir()
-    for idx, contrast in enumerate([0, 0, 120, 120]):
-        image = rng.normal(80, 6, (48, 48, 3)) + contrast * disk[..., None]
-        Image.fromarray(np.uint8(image)).save(tmp_path / f"images/{'abcd'[idx]}.png")
-        Image.fromarray(disk).save(tmp_path / f"masks/{'abcd'[idx]}.png")
-    reject_strokes(FolderDataset(tmp_path))
-    with pytest.raises(InputError, match="sample polygons"):
-        reject_strokes(FolderDataset(tmp_path).subset([0, 1]))
+@pytest.mark.parametrize("has_two_areas", [False, True])
+def test_a_large_shape_is_a_sample_only_in_an_area_that_stands_out(tmp_path, has_two_areas):
+    rows, cols = np.indices((64, 128))
+    image = (
+        np.random.default_rng(0).normal(80, 6, (64, 128, 3)) + 120 * has_two_areas * (cols > 64)[..., None]
+    )
+    dataset = FolderDataset(write_dataset(tmp_path, image, 1 * (np.hypot(rows - 32, cols - 30) < 20)))
+    with pytest.raises(InputError, match="sample polygons") if has_two_areas else nullcontext():
+        reject_strokes(dataset)
