@@ -199,7 +199,7 @@ def test_packages_that_are_missing_or_cannot_load(tmp_path, monkeypatch):
         need("absent_package", "flow needs it: pip install it")
     with pytest.raises(InputError, match=r"broken_cv is installed, but cannot be loaded \(.*libGL.*; hint"):
         need("broken_cv", "hint")
-    with pytest.raises(InputError, match=r"lonely is installed, .* \(No module named 'absent_package'\)"):
+    with pytest.raises(InputError, match=r"lonely is installed, .* \(.*No module named 'absent_package'\)"):
         need("lonely", "hint")
 
 

@@ -216,7 +216,7 @@ def as_batch(*images: np.ndarray) -> Tensor:
     return torch.from_numpy(np.array(images)).movedim(-1, 1)
 
 
-def own_copy(pixels: np.ndarray, source: object) -> np.ndarray:
+def own_copy(pixels: np.ndarray, source: Any) -> np.ndarray:
     """Copy pixels if they share memory with a `source` that the caller may overwrite with the next frame."""
     if isinstance(source, Tensor):
         return pixels.copy()
