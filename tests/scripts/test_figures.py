@@ -31,9 +31,9 @@ def test_the_sample_mask_is_that_of_the_first_frame():
 
 def test_the_pages_give_the_settings_of_the_video_figures():
     assert make_pictures.TRACKING_OPTIONS in (make_pictures.DOCS_DIR / "videos.md").read_text("utf-8")
-    results = (make_pictures.DOCS_DIR / "results.md").read_text("utf-8")
-    assert f"`{make_pictures.MEDIAN_VIDEO}`" in results
-    assert f"`--supervoxels {make_pictures.N_SUPERVOXELS}`" in results
+    sources = (make_pictures.DOCS_DIR.parent / "benchmarks/README.md").read_text("utf-8")
+    assert f"`{make_pictures.MEDIAN_VIDEO}`" in sources
+    assert f"`--supervoxels {make_pictures.N_SUPERVOXELS}`" in sources
 
 
 def test_the_animation_is_small_and_loops():
