@@ -1,9 +1,9 @@
 """Measure the time and the peak memory of each feature through each interface, on two sizes of input.
 
-All inputs are made from the first frames of one video, which are resized. Their depth and their labels are
-stand-ins that are computed from the colors. Each task runs in a new process, so it includes the start, which
-the first rows measure alone. Wall times need an idle machine. Set OMP_NUM_THREADS=1 to measure one core.
-This needs Linux, and the web demo needs Chromium and Playwright.
+All inputs are made from the first frames of one video, which are resized. Their depth, their labels and their
+dark 16-bit versions are stand-ins that are computed from the colors. Each task runs in a new process, so it
+includes the start, which the first rows measure alone. Wall times need an idle machine. Set OMP_NUM_THREADS=1
+to measure one core. This needs Linux, and the web demo needs Chromium and Playwright.
 """
 
 import os
@@ -23,6 +23,8 @@ from lib.cli.types import positive_int
 from lib.files.videos import open_video
 from lib.outputs.video_writing import encode_video
 from lib.runtime.errors import RunError
+from lib.segmenter import Segmenter
+from lib.video.annotation.video_annotation import VideoAnnotation
 
 EXAMPLES = ("%(prog)s clip.mp4",)
 SIZES = {"small": (426, 240), "large": (1920, 1080)}  # width and height
@@ -32,12 +34,16 @@ COMMANDS = {
     "image": "segment.py frames/00000.jpg --out out.png",
     "folder": "segment.py frames --out out",
     "RGB-D": "segment.py frames --extra depth --out out",
+    "outdoor depth": "segment.py frames --extra outdoor --out out",
+    "sparse depth": "segment.py frames --extra sparse --out out",
+    "dark images": "segment.py dark --out out",
     "video": "segment.py clip.mp4 --out out.mp4",
     "flow": "segment.py clip.mp4 --flow --out out.mp4",
     "tracking": "segment.py clip.mp4 --flow --temporal --out out.mp4",
     "supervoxels": "segment.py clip.mp4 --flow --supervoxels 200 --out out.mp4",
     "moving objects": "propagate_masks.py clip.mp4 --moving_objects",
     "propagation": "propagate_masks.py clip.mp4 --labels labels/00000.png",
+    "saved edits": "propagate_masks.py clip.mp4 --labels saved/annotation.json",
     "classification": "classify_superpixels.py frames --data_root frames --labels labels",
     "evaluation": "eval_base_model.py --data_root frames --labels labels --nspix 200 --nworkers 0",
     "comparison": "eval_base_model.py --data_root samples.csv --nspix 100 200 --compare grid --out_dir out",
@@ -45,16 +51,28 @@ COMMANDS = {
     "accurate image": "segment.py frames/00000.jpg --base_model_weights accurate --out out.png",
     "accurate flow": "segment.py clip.mp4 --flow --comp_model_weights accurate_flow --out out.mp4",
     "head training step": "train_head.py --data_root samples.csv --train_iter 1 --nworkers 0",
+    "accurate adaptation": "train_base_model.py --data_root samples.csv --init_weights accurate "
+    "--train_iter 1 --nworkers 0",
 }
 PRELUDE = """
 from glob import glob
 import numpy as np
 import torch
 from PIL import Image
-from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation, VideoGraph
+from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation, VideoGraph, superpixels
 load = Segmenter.from_checkpoint
 read = lambda folder: (np.array(Image.open(file)) for file in sorted(glob(f"{folder}/*")))
 image = next(read("frames"))
+
+def segment_with_depth(folder):
+    rgb = load()
+    for each, depth in zip(read("frames"), read(folder)):
+        rgb(each, 200, extra=depth)
+
+def train_layer(name):
+    images = torch.tensor(image).movedim(-1, 0)[None] / 255
+    assignment = SuperpixelLayer.from_checkpoint(name)(images, 200).assignment
+    (assignment.reconstruct(images) - images).square().mean().backward()
 
 def segment_frames(flow):
     frames = list(read("frames"))
@@ -69,9 +87,11 @@ def click_ten_times(segmenter):
 PROGRAMS = {
     "start": "load()",
     "image": "load()(image, 200)",
-    "folder": "rgb = load()\nfor each in read('frames'): rgb(each, 200)",
-    "RGB-D": "rgb = load()\n"
-    "for each, depth in zip(read('frames'), read('depth')): rgb(each, 200, extra=depth)",
+    "folder": "for each in read('frames'): superpixels(each, 200, model='fast')",
+    "RGB-D": "segment_with_depth('depth')",
+    "outdoor depth": "segment_with_depth('outdoor')",
+    "sparse depth": "segment_with_depth('sparse')",
+    "dark images": "rgb = load()\nfor each in read('dark'): rgb(each, 200)",
     "flow": "segment_frames(load('fast_flow'))",
     "tracking": "tracker = Tracker(load('fast_flow'), 200)\nfor each in read('frames'): tracker(each)",
     "supervoxels": "VideoGraph(load('fast_flow'), 'clip.mp4').supervoxels(200)",
@@ -83,11 +103,10 @@ PROGRAMS = {
     "evaluation": "from ssn_superpixels.lib.metrics import score_label_maps\nrgb = load()\n"
     "for each, truth in zip(read('frames'), read('labels')):\n"
     "    score_label_maps([rgb(each, 200).labels], each, [truth], ['asa', 'boundary_recall'])",
-    "training step": "images = torch.tensor(image).movedim(-1, 0)[None] / 255\n"
-    "assignment = SuperpixelLayer.from_checkpoint()(images, 200).assignment\n"
-    "(assignment.reconstruct(images) - images).square().mean().backward()",
+    "training step": "train_layer('fast')",
     "accurate image": "load('accurate')(image, 200)",
     "accurate flow": "segment_frames(load('accurate_flow'))",
+    "head training step": "train_layer('accurate')",
     "accurate clicks": "click_ten_times(load('accurate'))",
 }
 VISITS = {  # the arguments of demo_visit.py
@@ -113,22 +132,42 @@ class Result(NamedTuple):
     gigabytes: float
 
 
+def derive_maps(image: Image.Image) -> dict[str, np.ndarray]:
+    """Return the stand-ins for a frame, by the names of their folders."""
+    gray = np.array(image.convert("L"), np.uint16)
+    smooth = np.array(image.convert("L").filter(ImageFilter.GaussianBlur(image.width / 50)), np.uint16)
+    depth = 20 * smooth + 500
+    outdoor = np.geomspace(60_000, 300, image.height)[:, None] * (0.5 + smooth / 510)
+    outdoor[: image.height // 4] = 0  # the sky
+    sparse = np.zeros_like(depth)
+    sparse[::8, ::3] = depth[::8, ::3]  # scan lines with 4 % of the pixels
+    return {
+        "depth": depth,
+        "outdoor": outdoor.astype(np.uint16),
+        "sparse": sparse,
+        "dark": np.where(smooth > np.quantile(smooth, 0.99), 30_000, 200 + gray),  # with bright spots
+        "labels": np.uint8(smooth > np.quantile(smooth, 0.8)),
+    }
+
+
 def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path) -> None:
-    """Write the folders `frames`, `depth` and `labels`, the table `samples.csv`, and `clip.mp4`."""
-    for name in ("frames", "depth", "labels"):
-        (root / name).mkdir()
+    """Write the `frames` and their stand-ins, `samples.csv`, `clip.mp4`, and its annotation `saved`."""
+    (root / "frames").mkdir()
     for idx, image_rgb in enumerate(frames):
         image = Image.fromarray(image_rgb).resize(size)
-        gray = np.array(image.convert("L").filter(ImageFilter.GaussianBlur(size[0] / 50)))
         image.save(root / "frames" / f"{idx:05}.jpg", quality=95)
-        Image.fromarray(20 * gray.astype(np.uint16) + 500).save(root / "depth" / f"{idx:05}.png")
-        Image.fromarray(np.uint8(gray > np.quantile(gray, 0.8))).save(root / "labels" / f"{idx:05}.png")
+        for name, values in derive_maps(image).items():
+            (root / name).mkdir(exist_ok=True)
+            Image.fromarray(values).save(root / name / f"{idx:05}.png")
     rows = [f"frames/{idx:05}.jpg,labels/{idx:05}.png" for idx in range(len(frames))]
     (root / "samples.csv").write_text("\n".join(["image,ground_truth", *rows]))
     clip = open_video(root / "frames")
     with encode_video(root / "clip.mp4", size[::-1], clip) as append:
         for image_rgb in clip.read():
             append(image_rgb)
+    work = VideoAnnotation(Segmenter.from_checkpoint("fast_flow"), root / "clip.mp4")
+    work.add_mask(0, np.array(Image.open(root / "labels" / "00000.png")) > 0, 1)
+    work.save(root / "saved")
 
 
 def measure(arguments: Sequence[str], inputs: Path) -> Result:

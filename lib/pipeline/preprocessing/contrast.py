@@ -3,7 +3,7 @@
 import math
 import statistics
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import reduce
 
@@ -34,20 +34,31 @@ def measure_contrast(image: RawImage, mask: np.ndarray | None = None) -> tuple[C
     groups = np.dsplit(image.colors, image.colors.shape[2]) if image.has_separate_bands else [image.colors]
     # An ordinary image of a known range is never clipped, so its outliers need no search.
     enough = math.inf if image.white is None or image.has_separate_bands else ORDINARY_SPAN * image.white
-    return tuple(_measure_channels(channels, valid, enough) for channels in groups)
+    return tuple(_measure_channels(channels, valid, enough, image.is_displayable) for channels in groups)
 
 
 def join_contrasts(parts: Iterable[tuple[Contrast, ...]]) -> tuple[Contrast, ...]:
     """Return the contrast of several frames or tiles together, whose range includes all of theirs."""
-    joined = []
-    for of_band in zip(*filter(None, parts), strict=False):
-        fields = zip(*of_band, strict=True)
-        lows, highs, *others, margins, scene_lows, scene_highs, bulk_lows, bulk_highs, amplitudes = fields
-        scene = float(np.mean(margins)), min(scene_lows), max(scene_highs)
-        amplitude = statistics.median([each for each in amplitudes if each < math.inf] or amplitudes)
-        medians, bulk = np.median(others, axis=1).tolist(), (min(bulk_lows), max(bulk_highs), amplitude)
-        joined.append(Contrast._make([min(lows), max(highs), *medians, *scene, *bulk]))
-    return tuple(joined)
+    return tuple(map(_join_band, zip(*filter(None, parts), strict=False)))
+
+
+def _join_band(parts: Sequence[Contrast]) -> Contrast:
+    """Join the contrasts of one band. A part without edges says nothing about the edges of the others."""
+
+    def median(field: str) -> float:
+        values = [getattr(each, field) for each in parts]
+        return statistics.median([each for each in values if math.isfinite(each)] or values)
+
+    medians = "lower_quartile", "upper_quartile", "noise", "amplitude", "faint_low", "faint_high"
+    return Contrast(
+        margin=statistics.fmean(each.margin for each in parts),
+        **{field: min(getattr(each, field) for each in parts) for field in ("low", "scene_low", "bulk_low")},
+        **{
+            field: max(getattr(each, field) for each in parts)
+            for field in ("high", "scene_high", "bulk_high")
+        },
+        **{field: median(field) for field in medians},
+    )
 
 
 class VideoContrast:
@@ -68,7 +79,9 @@ class VideoContrast:
         return replace(frame, contrast=join_contrasts([*earlier[:-1], own]))
 
 
-def _measure_channels(channels: np.ndarray, valid: np.ndarray | None, enough: float) -> Contrast:
+def _measure_channels(
+    channels: np.ndarray, valid: np.ndarray | None, enough: float, is_displayable: bool
+) -> Contrast:
     """Measure channels (H, W, C) together. If their quantiles span `enough`, these are the range."""
     grid, differences = _sample(channels, valid)
     values = np.sort(grid[~np.isnan(grid)])
@@ -77,27 +90,54 @@ def _measure_channels(channels: np.ndarray, valid: np.ndarray | None, enough: fl
         planes = np.moveaxis(channels, 2, 0)
         low -= _find_excess(reduce(np.minimum, planes), np.less, low, valid)
         high += _find_excess(reduce(np.maximum, planes), np.greater, high, valid)
-    noise = 0.0
-    if differences.size:
-        # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
-        noise = float(np.minimum(differences, _quantiles(differences, 0.75)).mean()) / 0.93
     quartiles, bulk = _quantiles(values, 0.25, 0.75), _quantiles(values, _BULK_TAIL, 1 - _BULK_TAIL)
-    amplitude = math.inf
-    if bulk[1] - bulk[0] < enough and values[0] < values[-1]:
+    noise = _measure_noise(differences)
+    amplitude, faint = math.inf, (-math.inf, math.inf)
+    is_narrow = bulk[1] - bulk[0] < enough
+    if values[0] < values[-1] and (is_narrow or not is_displayable):
         rounding = np.diff(np.unique(values)).min()  # It hides weaker noise.
-        amplitude = _measure_amplitude(grid, max(noise, rounding))
-    return Contrast._make([low, high, *quartiles, noise, *_measure_margin(values), *bulk, amplitude])
+        planes = np.moveaxis(grid, 2, 0)
+        heights = reduce(np.fmax, _filter_maximum(planes) + _filter_maximum(-planes))  # of each 3x3 window
+        if is_narrow:
+            amplitude = _measure_amplitude(heights, max(noise, rounding))
+        if not is_displayable:
+            faint = _find_faint_range(grid, differences, heights, (low + high) / 2, rounding)
+    return Contrast._make([low, high, *quartiles, noise, *_measure_margin(values), *bulk, amplitude, *faint])
 
 
-def _measure_amplitude(grid: np.ndarray, noise: float) -> float:
-    """Return the height of the fainter edges in a sample (h, w, C), or inf if it has no edges.
+def _find_faint_range(
+    grid: np.ndarray, differences: np.ndarray, heights: np.ndarray, middle: float, rounding: float
+) -> tuple[float, float]:
+    """Return the range of the faint edges below or above a `middle` value, whichever is narrower.
+
+    A bright area has stronger noise than a dark one, so the noise of each part is measured on its own.
+    """
+    brightness, ranges = grid.mean(axis=2), [(-math.inf, math.inf)]
+    for part in (brightness < middle, brightness >= middle):
+        if part.any():
+            lower, upper = _quantiles(np.sort(grid[part], axis=None), 0.25, 0.75)
+            noise = max(_measure_noise(differences[part]), rounding)
+            extent = max(upper - lower, _measure_amplitude(heights, noise, part))
+            ranges.append((upper - extent, lower + extent))
+    return min(ranges, key=lambda each: each[1] - each[0])
+
+
+def _measure_noise(differences: np.ndarray) -> float:
+    """Return the standard deviation of the noise from the differences of adjacent pixels, or 0."""
+    differences = np.sort(differences[~np.isnan(differences)])
+    if differences.size == 0:
+        return 0.0
+    # The larger differences are edges. For Gaussian noise, this mean is 0.93 deviations.
+    return float(np.minimum(differences, _quantiles(differences, 0.75)).mean()) / 0.93
+
+
+def _measure_amplitude(heights: np.ndarray, noise: float, area: np.ndarray | bool = True) -> float:
+    """Return the height of the fainter edges in an area of a sample (h, w), or inf if it has no edges.
 
     Smooth shading has no edges, so it does not count as a structure that bright objects could hide.
     """
-    planes = np.moveaxis(grid, 2, 0)
-    heights = reduce(np.fmax, _filter_maximum(planes) + _filter_maximum(-planes))
     # The blurred tail of a bright object is not a faint edge, so it counts with the height next to it.
-    edges = _filter_maximum(heights)[heights > _MIN_EDGE * noise]
+    edges = _filter_maximum(heights)[area & (heights > _MIN_EDGE * noise)]
     return float(np.percentile(edges, _FAINT_PERCENTILE)) if edges.size else math.inf
 
 
@@ -126,19 +166,17 @@ def _quantiles(values: np.ndarray, *fractions: float) -> list[float]:
 
 
 def _sample(channels: np.ndarray, valid: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
-    """Return a grid of pixels, NaN where invalid, and the sorted differences to their right neighbors."""
+    """Return a grid of pixels and their differences to their right neighbors, both NaN where invalid."""
     n_valid = channels[..., 0].size if valid is None else np.count_nonzero(valid)
     step = math.ceil(math.sqrt(n_valid / _N_SAMPLES)) | 1  # An even step may hit a pattern.
     if valid is not None and not valid[::step, ::step].any():
         step = 1
-    pixels, right = channels[::step, ::step], channels[::step, 1::step]
-    left = pixels[:, : right.shape[1]]
+    pixels, right = (channels[::step, start::step].astype(np.float64) for start in (0, 1))
     if valid is not None:
-        is_pair = valid[::step, :-1:step] & valid[::step, 1::step]
-        left, right = left[is_pair], right[is_pair]
-        pixels = np.where(valid[::step, ::step, None], pixels, np.nan)
-    differences = np.abs(left.astype(np.float64) - right)
-    return pixels.astype(np.float64), np.sort(differences, axis=None)
+        pixels[~valid[::step, ::step]] = right[~valid[::step, 1::step]] = np.nan
+    differences = np.full_like(pixels, np.nan)
+    differences[:, : right.shape[1]] = np.abs(pixels[:, : right.shape[1]] - right)
+    return pixels, differences
 
 
 def _find_excess(values: np.ndarray, exceeds: np.ufunc, limit: float, valid: np.ndarray | None) -> float:

@@ -21,6 +21,8 @@ class Contrast(NamedTuple):
     bulk_low: float = -math.inf  # These two are the range of all but a few percent of the values.
     bulk_high: float = math.inf
     amplitude: float = math.inf  # height of the fainter edges; inf if there are no edges
+    faint_low: float = -math.inf  # These two enclose the faint edges of the darker or the brighter part.
+    faint_high: float = math.inf
 
 
 @dataclass(frozen=True, eq=False)

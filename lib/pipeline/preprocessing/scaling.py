@@ -40,6 +40,9 @@ _N_ROWS = 32  # are converted at once, because float64 for all pixels would take
 # so nothing changes up to a ratio of 5. Images of BSDS500 reach 2.1, and those of sparse nuclei 6.1.
 _KNEE_RATIO, _MIN_KNEE_MARGIN = 8, 0.15
 _TAIL_WIDTH = 1 / 3  # of the margin; a wider tail leaves more levels for the extreme values
+# A large area is compressed if the bulk is this many times as wide as the range of the faint edges, which is
+# about twice their height. Lower ratios also affect photographs with a plain sky.
+_MIN_HIDING_RATIO = 8
 
 
 class _Curve(NamedTuple):
@@ -48,11 +51,13 @@ class _Curve(NamedTuple):
     low: float
     high: float
     width: float  # The slope is 1/2 at this distance from the linear part.
+    slope: float = 0  # is added beyond the linear part, so that a large area there keeps its own structure
 
     def __call__(self, values: Any) -> Any:
         linear = np.clip(values, self.low, self.high)
         excess = values - linear
-        return linear + np.copysign(self.width * np.log1p(np.abs(excess) / self.width), excess)
+        tail = np.copysign(self.width * np.log1p(np.abs(excess) / self.width), excess)
+        return linear + tail + self.slope * excess
 
 
 _LINEAR = _Curve(-math.inf, math.inf, 1)
@@ -65,7 +70,7 @@ def scale_image(
 
     Without `value_range`, an image of ordinary contrast keeps the range of its bit depth. Any other image is
     stretched, so that noise is not amplified much. Only isolated pixels are clipped. The mapping is linear,
-    except that a few extreme values are compressed if they would hide the other structures. Separate bands
+    except that extreme values are compressed if they would hide the other structures. Separate bands
     are stretched one by one, and values are rounded last.
 
     Parameters
@@ -128,12 +133,16 @@ def check_value_range(value_range: ValueRange | None) -> None:
 
 
 def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
-    """Return a curve that compresses a few extreme values, such as beads, if they would hide the others."""
+    """Return a curve that compresses extreme values, such as beads or a lamp, if they would hide the others."""
     if not image.is_displayable and (flat := _find_flat_part(contrast)):
         margin = _MIN_KNEE_MARGIN * (flat[1] - flat[0])
         return _Curve(flat[0] - margin, flat[1] + margin, margin / 2)
     extent = max(contrast.bulk_high - contrast.bulk_low, contrast.amplitude)
     span = contrast.high - contrast.low
+    faint = contrast.faint_high - contrast.faint_low
+    if _MIN_HIDING_RATIO * faint < min(extent, span):
+        margin = _MIN_KNEE_MARGIN * faint
+        return _Curve(contrast.faint_low, contrast.faint_high, _TAIL_WIDTH * margin, slope=faint / span)
     if extent >= span:
         return _LINEAR
     margin = extent * max((_KNEE_RATIO * extent / span) ** 3, _MIN_KNEE_MARGIN)
@@ -168,7 +177,8 @@ def _choose_range(image: RawImage, contrast: Contrast, curve: _Curve) -> ValueRa
     if span < step or span == 0:
         return (0, white) if white else (low, low + abs(low) + 1)
 
-    noise_limit = _MAX_NOISE / contrast.noise if contrast.noise else math.inf
+    # Next to a large bright area, the measured noise is mostly that of the area, which is compressed.
+    noise_limit = _MAX_NOISE / contrast.noise if contrast.noise and not curve.slope else math.inf
     gain = min(_FULL_SPAN / span, _MAX_STEP / step, noise_limit)
     if white is None:
         darkest = (1 - _FULL_SPAN) / 2

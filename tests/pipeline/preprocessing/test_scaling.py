@@ -391,6 +391,35 @@ def test_beads_do_not_hide_dark_cells(n_beads, value, sigma):
         assert abs(contrast_of(to_uint8(scale(stored)))) > 100
 
 
+def draw_lamp(fraction, value, cells=CELLS, *, seed=0):
+    """Return faint cells in 16 bits next to a bright area with shot noise, and that area."""
+    lamp = np.greater(COLS, 192 * (1 - fraction))
+    light = np.random.default_rng(seed).poisson(gaussian_filter(float(value) * lamp, 1))
+    return draw_beads(0, 0, cells & ~lamp, seed=seed) + np.uint16(light), lamp
+
+
+@pytest.mark.parametrize("value", [4000, 30_000])
+@pytest.mark.parametrize("fraction", [0.05, 0.3, 0.6])
+def test_a_large_bright_area_does_not_hide_dark_cells(fraction, value):
+    image, lamp = draw_lamp(fraction, value)
+    for stored in (image, 65_535 - image):
+        assert abs(contrast_of(scale(stored)[~lamp], CELLS[~lamp])) > 40
+
+
+def test_a_compressed_area_keeps_its_own_objects():
+    image, lamp = draw_lamp(0.4, 30_000)
+    image[CELLS & lamp] -= 8000
+    scaled = scale(image)
+    assert contrast_of(scaled[~lamp], CELLS[~lamp]) > 40
+    assert contrast_of(scaled[lamp], CELLS[lamp]) < -20
+
+
+def test_tiles_share_the_curve_for_a_bright_area():
+    tiles = [draw_lamp(fraction, 30_000)[0] for fraction in (0, 0.5, 1.1, 1.1, 1.1)]
+    contrast = join_contrasts(measure_contrast(accept_image(tile)) for tile in tiles)
+    assert contrast_of(scale_image(replace(accept_image(tiles[0]), contrast=contrast))) > 40
+
+
 def test_a_speck_does_not_hide_a_single_small_cell():
     cell = np.hypot(ROWS - 55, COLS - 70) < 5
     assert contrast_of(scale(draw_beads(1, 60_000, cell)), cell) > 60
