@@ -133,7 +133,7 @@ def check_value_range(value_range: ValueRange | None) -> None:
 
 
 def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
-    """Return a curve that compresses extreme values, such as beads or a lamp, if they would hide the others."""
+    """Return a curve that compresses extreme values, such as beads or a lamp, that would hide the others."""
     if not image.is_displayable and (flat := _find_flat_part(contrast)):
         margin = _MIN_KNEE_MARGIN * (flat[1] - flat[0])
         return _Curve(flat[0] - margin, flat[1] + margin, margin / 2)

@@ -110,7 +110,7 @@ def test_exchanged_neighbors_give_large_errors(segmenter, errors, monkeypatch):
         count_neighbors(errors)
 
 
-@pytest.mark.parametrize("flow", [None, FLOW], ids=["estimated", "given"])
+@pytest.mark.parametrize("flow", [None, (FLOW, -FLOW)], ids=["estimated", "given"])
 def test_a_missing_frame_or_another_scene_is_not_a_neighbor(segmenter, errors, flow):
     segmenter(FRAME, 8, flow=flow, neighbors=NEIGHBORS)
     for absent in (None, OTHER_SCENE):
@@ -118,6 +118,18 @@ def test_a_missing_frame_or_another_scene_is_not_a_neighbor(segmenter, errors, f
         segmenter(FRAME, 8, flow=flow, neighbors=(PREVIOUS, absent))
     segmenter(FRAME, 8, flow=FLOW)
     assert count_neighbors(errors) == [2, 1, 1, 1, 1, 0]
+
+
+def test_given_flow_into_another_scene_is_ignored(segmenter):
+    across = np.random.default_rng(0).normal(0, 5, FLOW.shape).astype(np.float32)
+    labels = segmenter(FRAME, 8, flow=(across, -FLOW), neighbors=(PREVIOUS, OTHER_SCENE)).labels
+    expected = segmenter(FRAME, 8, flow=(None, -FLOW), neighbors=(PREVIOUS, None)).labels
+    np.testing.assert_array_equal(labels, expected)
+
+    without_motion = segmenter(FRAME, 8, flow=0 * FLOW).labels
+    for flow, neighbors in [(across, (None, OTHER_SCENE)), ((None, across), (OTHER_SCENE, None))]:
+        labels = segmenter(FRAME, 8, flow=flow, neighbors=neighbors).labels
+        np.testing.assert_array_equal(labels, without_motion)
 
 
 def test_flicker_is_not_taken_for_motion(segmenter, errors):
