@@ -4,14 +4,13 @@ import logging
 import math
 import statistics
 from collections.abc import Mapping
-from functools import partial
 
 import numpy as np
 from skimage.measure import label
 
 from lib.datasets.base import FileDataset, check_image
 from lib.datasets.folder import FolderDataset
-from lib.datasets.scribbles import is_scribbled
+from lib.datasets.scribbles import Verdict, judge_annotation
 from lib.files.images import is_image, read_image_shape
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
@@ -56,54 +55,63 @@ def has_objects(dataset: FileDataset) -> bool:
     return any(_has_two_labels(labels) for image in images for labels in image.annotations)
 
 
-def reject_strokes(*datasets: FolderDataset) -> None:
+def check_scribbles(*datasets: FolderDataset) -> bool:
     """Raise an InputError if the ground truth consists of strokes or sample polygons, without `ignore_label`.
 
-    Complete masks of camouflaged objects look the same, unless an extra channel shows their boundaries.
+    Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries. If the
+    two cannot be told apart, a warning is logged, and the result is True.
     """
     if any(each.ignore_label is not None or each.background is not None for each in datasets):
-        return
-    n_with_objects, scribbled = 0, []
+        return False
+    judged = []  # the verdict, the name and the background of the images with objects
     for dataset in datasets:
         for idx in _sample_indices(dataset):
             # Most masks pass by the image alone, so the flow and the extra channels are read later.
             image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
             if _has_two_labels(image.annotations[0]):
                 background, is_object = _find_objects(image.annotations[0])
-                n_with_objects += 1
-                check = partial(is_scribbled, background=background, is_object=is_object, is_strict=True)
-                if check(image) and (not dataset.extras or check(dataset[idx])):
-                    scribbled.append((image.name, background))
-    if len(scribbled) > _MAX_SCRIBBLED_FRACTION * n_with_objects:
-        text = _describe_scribbles(*scribbled[0])
-        raise InputError(f"{text}; if the masks are complete, give it an unused label such as -1")
+                verdict = judge_annotation(image, background, is_object)
+                if verdict != Verdict.COMPLETE and dataset.extras:
+                    verdict = judge_annotation(dataset[idx], background, is_object)
+                judged.append((verdict, image.name, background))
+    if not judged:
+        return False
+
+    # The dataset gets the worst verdict that more than the tolerated fraction of its images reach.
+    judged.sort(key=lambda each: each[0], reverse=True)
+    verdict, *_ = judged[int(_MAX_SCRIBBLED_FRACTION * len(judged))]
+    _, name, unlabeled = judged[0]
+    text = (
+        f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
+        f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
+        f"{unlabeled}; if the masks are complete, give it an unused label such as -1"
+    )
+    if verdict == Verdict.SCRIBBLED:
+        raise InputError(text)
+    if verdict == Verdict.DOUBTFUL:
+        logger.warning("%s", text)
+    return verdict == Verdict.DOUBTFUL
 
 
-def survey_objects(datasets: Mapping[str, FileDataset]) -> tuple[float, bool]:
-    """Warn of doubtful ground truth in a sample of each dataset.
+def survey_objects(datasets: Mapping[str, FileDataset]) -> float:
+    """Warn of images without objects in a sample of each dataset.
 
-    Returns the largest mean area of superpixels, in pixels, at which the objects of a typical image are
-    resolved, and whether unlabeled pixels seem to count as a class.
+    Returns the largest mean area of superpixels, in pixels, that resolves the objects of a typical image.
     """
-    spixel_areas, scribbled = [], []  # of the images with objects
+    spixel_areas = []  # of the images with objects
     for name, dataset in datasets.items():
         indices, empty = _sample_indices(dataset), []
         for image in map(dataset.__getitem__, indices):
             labels = image.annotations[0]
-            if not _has_two_labels(labels):
+            if _has_two_labels(labels):
+                _, is_object = _find_objects(labels)
+                spixel_areas.append(_resolving_area(labels, is_object))
+            else:
                 empty.append(image.name)
-                continue
-            background, is_object = _find_objects(labels)
-            spixel_areas.append(_resolving_area(labels, is_object))
-            if is_scribbled(image, background, is_object):
-                scribbled.append((image.name, background))
         if empty:
             text = "%d of %d checked images in %s have no object, such as %s; check their ground truth"
             logger.warning(text, len(empty), len(indices), name, empty[0])
-    is_sparse = len(scribbled) > _MAX_SCRIBBLED_FRACTION * len(spixel_areas)
-    if is_sparse:
-        logger.warning("%s", _describe_scribbles(*scribbled[0]))
-    return statistics.median(spixel_areas or [math.inf]), is_sparse
+    return statistics.median(spixel_areas or [math.inf])
 
 
 def _sample_indices(dataset: FileDataset) -> range:
@@ -115,14 +123,6 @@ def _find_objects(labels: np.ndarray) -> tuple[int, np.ndarray]:
     values, counts = np.unique(labels[labels != VOID], return_counts=True)
     background = int(values[counts.argmax()])
     return background, (labels != background) & (labels != VOID)
-
-
-def _describe_scribbles(name: str, unlabeled: int) -> str:
-    return (
-        f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
-        f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
-        f"{unlabeled}"
-    )
 
 
 def _has_two_labels(labels: np.ndarray) -> bool:

@@ -1,6 +1,7 @@
 """Recognize strokes and sample polygons, which do not reach the boundaries of their objects."""
 
 import math
+from enum import IntEnum
 from functools import reduce
 
 import numpy as np
@@ -28,58 +29,62 @@ _MAX_SAMPLE_AREA, _MAX_LARGE_SPREAD = 0.1, 0.3
 _REACH = 7  # pixels from an outline that count as its surroundings
 
 
-def is_scribbled(
-    image: SegmentedImage, background: int, is_object: np.ndarray, *, is_strict: bool = False
-) -> bool:
-    """Return True if the objects ignore the edges of the image and of any extra channels.
+class Verdict(IntEnum):
+    """What an annotation looks like, in the order of rising suspicion."""
 
-    If `is_strict`, shapes that may well be camouflaged objects do not count.
-    """
-    labels, extra = image.annotations[0], [] if image.extra is None else [fill_holes(image.extra)]
-    return all(
-        _are_samples(labels, is_object, labels == background, each, is_strict)
-        for each in (image.image_rgb, *extra)
-    )
+    COMPLETE = 0
+    DOUBTFUL = 1  # sample polygons, or complete masks of camouflaged objects
+    SCRIBBLED = 2
 
 
-def _are_samples(
-    labels: np.ndarray,
-    is_object: np.ndarray,
-    is_background: np.ndarray,
-    channels: np.ndarray,
-    is_strict: bool,
-) -> bool:
-    """Return True for strokes or polygons whose outlines ignore the edges of channels (H, W, C).
+def judge_annotation(image: SegmentedImage, background: int, is_object: np.ndarray) -> Verdict:
+    """Judge the first annotation of an image. It is complete if the image or the extra channels show that."""
+    labels = image.annotations[0]
+    verdict = _judge(labels, is_object, labels == background, image.image_rgb)
+    if verdict == Verdict.COMPLETE or image.extra is None:
+        return verdict
+    return min(verdict, _judge(labels, is_object, labels == background, fill_holes(image.extra)))
+
+
+def _judge(
+    labels: np.ndarray, is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray
+) -> Verdict:
+    """Look for strokes or polygons whose outlines ignore the edges of channels (H, W, C).
 
     Vessels, roads and small cells are sparse and thin too, but their outlines lie on edges.
     """
-    edge_ratio = _edge_ratio(is_object, is_background, channels)
+    window = _find_surroundings(is_object)
+    edge_ratio = _edge_ratio(is_object[window], is_background[window], channels[window])
     if edge_ratio > _MIN_EDGE_RATIO:
-        return False
+        return Verdict.COMPLETE
     if _are_strokes(is_object):
-        return True
+        return Verdict.SCRIBBLED
     # Coarse masks of roads ignore edges too. Unlike samples, nearly all of them run out of the image.
     if 10 * clear_border(is_object).sum() < is_object.sum():
-        return False
-    shapes = label(np.where(is_object, labels, VOID), background=VOID)
-    if is_strict:
-        shapes = _drop_camouflaged(shapes, channels)
-    n_alike = _count_alike(shapes, is_background, channels, avoid_edges=edge_ratio < _MAX_PLACED_RATIO)
-    return bool(2 * n_alike > np.count_nonzero(is_object))
+        return Verdict.COMPLETE
+
+    planes = np.moveaxis(channels, 2, 0).astype(np.float32, order="C")
+    image_means, image_spreads = planes.mean(axis=(1, 2)), planes.std(axis=(1, 2))
+    planes, shapes = planes[:, *window], label(np.where(is_object, labels, VOID)[window], background=VOID)
+    areas = np.bincount(shapes[shapes > 0])
+    max_spread = math.inf if edge_ratio < _MAX_PLACED_RATIO else _MAX_PLACED_RATIO * image_spreads.sum()
+    is_alike = _resemble_surroundings(shapes, is_background[window], planes, max_spread)
+    if 2 * areas[is_alike].sum() <= areas.sum():
+        return Verdict.COMPLETE
+
+    # A sample stands for an area that differs from others. A large shape must also be homogeneous.
+    means, spreads = _measure_shapes(planes, shapes, len(areas))
+    is_distinct = (np.abs(means - image_means) > _MAX_PLACED_CONTRAST * spreads).any(axis=1)
+    is_homogeneous = spreads.sum(axis=1) < _MAX_LARGE_SPREAD * image_spreads.sum()
+    is_sample = is_alike & is_distinct & (is_homogeneous | (areas < _MAX_SAMPLE_AREA * labels.size))
+    return Verdict.SCRIBBLED if 2 * areas[is_sample].sum() > areas.sum() else Verdict.DOUBTFUL
 
 
-def _drop_camouflaged(shapes: np.ndarray, channels: np.ndarray) -> np.ndarray:
-    """Return the numbered `shapes` (H, W) without those that look like the whole image (H, W, C).
-
-    A sample stands for an area that differs from others. A large shape must also be homogeneous.
-    """
-    numbers, planes = np.arange(1, shapes.max() + 1), np.moveaxis(channels.astype(np.float64), 2, 0)
-    means = np.array([ndimage.mean(each, shapes, numbers) - each.mean() for each in planes])
-    spreads = np.array([ndimage.standard_deviation(each, shapes, numbers) for each in planes])
-    is_distinct = (np.abs(means) > _MAX_PLACED_CONTRAST * spreads).any(axis=0)
-    is_small = np.bincount(shapes.ravel())[1:] < _MAX_SAMPLE_AREA * shapes.size
-    is_homogeneous = spreads.sum(axis=0) < _MAX_LARGE_SPREAD * planes.std(axis=(1, 2)).sum()
-    return shapes * np.isin(shapes, numbers[is_distinct & (is_small | is_homogeneous)])
+def _find_surroundings(is_object: np.ndarray) -> tuple[slice, ...]:
+    """Return the window that holds the objects (H, W) and the pixels within their reach."""
+    (box,) = ndimage.find_objects(is_object.view(np.uint8))
+    margin = _REACH + 1  # An outline includes the first pixel outside its object.
+    return tuple(slice(max(0, each.start - margin), each.stop + margin) for each in box)
 
 
 def _edge_ratio(is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray) -> float:
@@ -88,39 +93,46 @@ def _edge_ratio(is_object: np.ndarray, is_background: np.ndarray, channels: np.n
     is_near = maximum_filter(is_outline, 2 * _REACH + 1) & ~maximum_filter(is_outline, 5)
     if not is_near.any():
         return math.inf
-    (box,) = ndimage.find_objects(np.uint8(is_near | is_outline))  # The gradient takes most of the time.
-    planes = np.moveaxis(channels[box], 2, 0)
-    gradient = reduce(np.add, (gaussian_gradient_magnitude(each.astype(np.float32), 1) for each in planes))
-    on_outline, nearby = float(gradient[is_outline[box]].mean()), float(gradient[is_near[box]].mean())
+    planes = np.moveaxis(channels, 2, 0).astype(np.float32, order="C")
+    gradient = reduce(np.add, (gaussian_gradient_magnitude(each, 1) for each in planes))
+    on_outline, nearby = float(gradient[is_outline].mean()), float(gradient[is_near].mean())
     if nearby == 0:  # a drawing without noise
         return math.inf if on_outline else 1
     return on_outline / nearby
 
 
-def _count_alike(
-    shapes: np.ndarray, is_background: np.ndarray, channels: np.ndarray, *, avoid_edges: bool
-) -> int:
-    """Return the area of the numbered `shapes` (H, W) that look like the background around them."""
+def _resemble_surroundings(
+    shapes: np.ndarray, is_background: np.ndarray, planes: np.ndarray, max_spread: float
+) -> np.ndarray:
+    """Return for each number in `shapes` (H, W) whether it looks like its surroundings in planes (C, H, W).
+
+    A shape was placed in a homogeneous area if its colors and those around it spread less than `max_spread`.
+    """
     rings = maximum_filter(shapes, 2 * _REACH + 1) * is_background
-    numbers = np.unique(rings[rings > 0])
-    if len(numbers) == 0:
-        return 0
+    texture = np.abs(np.gradient(planes.mean(axis=0)))  # It may set a shape apart.
+    features, n_numbers = np.concatenate([planes, texture]), shapes.max() + 1
+    inner, _ = _measure_shapes(features, shapes, n_numbers)
+    outer, _ = _measure_shapes(features, rings, n_numbers)
+    _, spreads = _measure_shapes(features, shapes + rings, n_numbers)
+    colors = slice(len(planes))
+    limits = np.full_like(spreads, _MAX_PLACED_CONTRAST)
+    limits[spreads[:, colors].sum(axis=1) >= max_spread, colors] = _MAX_CONTRAST
+    return (np.abs(inner - outer) <= limits * spreads).all(axis=1)
 
-    def compare(planes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the contrast of each shape to its ring, and their common spread, (planes, shapes)."""
-        inner, outer = ([ndimage.mean(each, area, numbers) for each in planes] for area in (shapes, rings))
-        with np.errstate(invalid="ignore"):  # SciPy also averages over unused numbers.
-            spreads = [ndimage.standard_deviation(each, shapes + rings, numbers) for each in planes]
-        return np.abs(np.subtract(inner, outer)), np.array(spreads)
 
-    planes = np.moveaxis(channels.astype(np.float64), 2, 0)
-    contrasts, spreads = compare(planes)
-    is_uniform = spreads.sum(axis=0) < _MAX_PLACED_RATIO * planes.std(axis=(1, 2)).sum()
-    limits = spreads * np.where(is_uniform | avoid_edges, _MAX_PLACED_CONTRAST, _MAX_CONTRAST)
-    is_alike = (contrasts <= limits).all(axis=0)
-    contrasts, spreads = compare(np.abs(np.gradient(planes.mean(axis=0))))  # A texture may set a shape apart.
-    is_alike &= (contrasts <= _MAX_PLACED_CONTRAST * spreads).all(axis=0)
-    return int(np.count_nonzero(np.isin(shapes, numbers[is_alike])))
+def _measure_shapes(planes: np.ndarray, shapes: np.ndarray, n_numbers: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the means and the deviations (n_numbers, C) of planes (C, H, W) in numbered shapes (H, W).
+
+    They are NaN for 0 and for unused numbers. `ndimage.mean` would also visit the background, which is slow.
+    """
+    is_inside = shapes > 0
+    numbers, values = shapes[is_inside], planes[:, is_inside]
+    areas = np.bincount(numbers, minlength=n_numbers)
+    with np.errstate(invalid="ignore"):
+        means = np.array([np.bincount(numbers, each, n_numbers) for each in values]) / areas
+        squares = np.square(values - means[:, numbers])
+        variances = np.array([np.bincount(numbers, each, n_numbers) for each in squares]) / areas
+    return means.T, np.sqrt(variances.T)
 
 
 def _are_strokes(is_object: np.ndarray) -> bool:

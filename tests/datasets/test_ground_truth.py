@@ -12,9 +12,8 @@ import classify_superpixels
 import eval_base_model
 import train_base_model
 from helpers import fails_with, make_quadrants
-from lib.datasets.base import SegmentedImage
 from lib.datasets.folder import FolderDataset
-from lib.datasets.ground_truth import reject_strokes, survey_objects
+from lib.datasets.ground_truth import check_scribbles
 from lib.runtime.errors import InputError
 
 IMAGE, SEGMENTS = make_quadrants()
@@ -60,14 +59,14 @@ def test_field_of_view_is_ground_truth_only_if_it_is_named(tmp_path):
     np.testing.assert_array_equal(image.annotations[0], disk)
 
 
-@pytest.mark.parametrize(("columns", "is_sparse"), [(slice(30, 70), True), (slice(None), False)])
-def test_a_coarse_road_is_not_a_sample_polygon(columns, is_sparse):
-    image_rgb, labels = (
-        np.random.default_rng(0).integers(0, 256, (100, 100, 3), np.uint8),
-        np.zeros((100, 100), int),
-    )
+@pytest.mark.parametrize(("columns", "is_doubtful"), [(slice(30, 70), True), (slice(None), False)])
+def test_a_coarse_road_is_not_a_sample_polygon(tmp_path, caplog, columns, is_doubtful):
+    labels = np.zeros((100, 100))
     labels[35:65, columns] = 1
-    assert survey_objects({"data": [SegmentedImage("a", image_rgb, [labels])]})[1] == is_sparse
+    write_dataset(tmp_path, np.random.default_rng(0).integers(0, 256, (100, 100, 3)), labels)
+    assert not check_scribbles(FolderDataset(tmp_path, ignore_label=-1))
+    assert check_scribbles(FolderDataset(tmp_path)) == is_doubtful
+    assert caplog.text.count("sample polygons") == is_doubtful
 
 
 @pytest.fixture
@@ -98,16 +97,16 @@ def test_sample_polygons_stop_every_command(samples, script, options, capsys, mo
 
 
 def test_camouflaged_objects_pass_with_an_unused_label_or_with_depth(samples):
-    reject_strokes(FolderDataset(samples, ignore_label=-1))
+    assert not check_scribbles(FolderDataset(samples, ignore_label=-1))
     (samples / "depth").mkdir()
     np.save(samples / "depth/a.npy", 2 - np.float32(np.asarray(Image.open(samples / "masks/a.png")) > 0))
-    reject_strokes(FolderDataset(samples, channels={"sources": [str(samples / "depth")]}))
+    assert not check_scribbles(FolderDataset(samples, channels={"sources": [str(samples / "depth")]}))
 
 
 def test_a_loose_outline_is_not_a_sample_polygon(tmp_path):
     radius = np.hypot(ROWS - 30, COLS - 30)
     image = np.random.default_rng(0).normal(80 + 100 * (radius < 15), 10)
-    reject_strokes(FolderDataset(write_dataset(tmp_path, image, radius < 20)))
+    assert not check_scribbles(FolderDataset(write_dataset(tmp_path, image, radius < 20)))
 
 
 @pytest.mark.parametrize("has_two_areas", [False, True])
@@ -118,4 +117,4 @@ def test_a_large_shape_is_a_sample_only_in_an_area_that_stands_out(tmp_path, has
     )
     dataset = FolderDataset(write_dataset(tmp_path, image, 1 * (np.hypot(rows - 32, cols - 30) < 20)))
     with pytest.raises(InputError, match="sample polygons") if has_two_areas else nullcontext():
-        reject_strokes(dataset)
+        check_scribbles(dataset)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lib.datasets.ground_truth import reject_strokes, survey_objects
+from lib.datasets.ground_truth import check_scribbles, survey_objects
 from lib.datasets.provenance import find_selecting_images, find_trained_images
 from lib.datasets.splits import TEST, find_scenes, find_splits
 from lib.inference.classification.classes import Classes
@@ -55,8 +55,8 @@ def fit_and_evaluate(
     is_test = np.array(find_splits(dataset)) == TEST
     is_fitted = ~is_test | is_test.all()
     fitted_set = dataset.subset(np.flatnonzero(is_fitted).tolist())
-    reject_strokes(fitted_set)
-    _, has_unlabeled = survey_objects({str(dataset.root): fitted_set})
+    has_unlabeled = check_scribbles(fitted_set)
+    survey_objects({str(dataset.root): fitted_set})
     examples = read_examples(reader, classes)
     fitted = list(compress(examples, is_fitted))
     report_classes(classes, fitted)
