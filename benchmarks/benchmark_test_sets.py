@@ -6,6 +6,7 @@ The protocol is fixed, so it has no options. See convert_videos.py for the downl
   SLIC and the predecessor cannot produce an exact number, so the closest of three tries counts.
   SLIC has the settings of baselines.py.
 - Clicks select each visible object of the same frames, at 200 superpixels, as in benchmark_clicks.py.
+  For these, `fast_flow` has the resolution of its control.
 - Propagation and moving objects have the defaults of propagate_masks.py.
 - The first mask is propagated, and J and F cover all other annotated frames, including the last one.
   An object that is rightly absent scores 1.
@@ -49,6 +50,7 @@ from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
 from lib.pipeline.encoding.motion import remove_camera_motion
+from lib.segmenter import at_base_resolution
 from lib.video.annotation.source import VideoSource
 from lib.video.regions import no_progress
 from ssn_superpixels import InputError, Segmenter, Superpixels
@@ -120,7 +122,7 @@ def score_clicks(sample: Sample, models: Mapping[str, Segmenter]) -> Iterator[Sc
     """Yield the mean IoU of the objects after each number of clicks. It is NaN in a frame without objects."""
     objects = [sample.gt_labels == label for label in np.setdiff1d(sample.gt_labels, 0)]
     for name, model in models.items():
-        regions = segment(model, sample, N_CLICK_SPIXELS)
+        regions = segment(at_base_resolution(model), sample, N_CLICK_SPIXELS)
         curves = [click_and_score(regions, truth, n_clicks=max(CLICK_COUNTS))[1] for truth in objects]
         for n_clicks in CLICK_COUNTS:
             yield name, f"IoU after click {n_clicks}", mean(ious[n_clicks - 1] for ious in curves)
