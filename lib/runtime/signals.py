@@ -46,6 +46,11 @@ class StopFlag:
         """True if a thread is still in a block of `raises_at_once`."""
         return bool(self._interruptible)
 
+    @property
+    def handles_signals(self) -> bool:
+        """True in a block of `set_by_signals`."""
+        return signal.getsignal(signal.SIGTERM) == self._handle
+
     def raise_if_set(self) -> None:
         """Raise `Stop` if a signal has set the flag."""
         if self._number is not None:
@@ -119,12 +124,16 @@ def preparing_run() -> Iterator[None]:
 
 @contextmanager
 def signals_held_back() -> Iterator[None]:
-    """Hold stop signals back in a block that starts workers, until `outlive_signals` has run in them."""
+    """Hold stop signals back in a block that starts workers, until `outlive_signals` has run in them.
+
+    Only scripts hold them back. A fork server that starts here keeps the mask for all of its later processes,
+    so a program could no longer terminate its own ones.
+    """
     if not hasattr(signal, "pthread_sigmask"):  # Windows
         yield
         return
     others = multiprocessing.active_children()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS if stop_flag.handles_signals else ())
     try:
         yield
     finally:

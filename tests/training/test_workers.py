@@ -2,6 +2,7 @@
 
 import multiprocessing
 import shutil
+import signal
 import sys
 from functools import partial
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ from lib.datasets.synthetic import SyntheticDataset
 from lib.runtime.errors import RunError, is_lost_worker
 from lib.training.crops import TrainingCrops, training_batches
 from lib.training.recipe import Recipe, RunSettings
-from programs import CONTEXT
+from programs import CONTEXT, REPO_ROOT, run_in_new_interpreter
 from scenes import make_scenes, write_scenes
 
 RECIPE = Recipe(n_annotations=1, crop_size=32, batch_size=2, n_steps=4)
@@ -114,3 +115,23 @@ def test_a_worker_that_is_not_forked_accepts_the_same_image_sizes(tmp_path, monk
 
 def test_the_error_of_windows_for_shared_memory_is_recognized():
     assert is_lost_worker(RuntimeError("Couldn't open shared file mapping: <torch_1_2>, error code: <1455>"))
+
+
+LATER_PROCESS = """
+import multiprocessing, time
+from lib.datasets.loaders import start_loader
+
+multiprocessing.set_start_method("forkserver")
+assert list(start_loader(range(2), 1, batch_size=None)) == [0, 1]
+process = multiprocessing.Process(target=time.sleep, args=[5])
+process.start()
+process.terminate()
+process.join()
+print(process.exitcode)
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.posix_signals
+def test_a_program_can_terminate_its_own_processes_after_loading_with_workers():
+    assert run_in_new_interpreter(["-c", LATER_PROCESS], REPO_ROOT) == [str(-signal.SIGTERM)]
