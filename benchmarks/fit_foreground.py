@@ -53,7 +53,7 @@ def collect_samples(video: Video, frames: Sequence[FrameRegions]) -> Iterator[np
 def fit_weights(samples: np.ndarray) -> LogisticRegression:
     """Fit the rows of `collect_samples`. Each region occurs once for each class, with its area as weight."""
     cues, areas = samples[:, :-2], samples[:, -2:]
-    model = LogisticRegression(C=30, solver="newton-cholesky")
+    model = LogisticRegression(alpha=1 / 30, solver="newton-cholesky")
     return model.fit(np.vstack([cues, cues]), np.repeat([0, 1], len(cues)), areas.T.ravel())
 
 

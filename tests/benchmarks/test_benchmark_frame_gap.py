@@ -24,7 +24,7 @@ def test_only_the_flow_model_gets_flow_and_a_gap_lengthens_it(tmp_path, monkeypa
 
     monkeypatch.setattr(Segmenter, "__call__", measure)
     scores = benchmark_frame_gap.main(["sbi2015", str(tmp_path), "--control=fast"])
-    near, far, _, control = lengths
+    near, far, _, _, control = lengths
     assert control is None
     assert far > 2 * near
-    assert scores["gap"] > scores["control"]
+    assert scores["half with gap"] > scores["control"]
