@@ -7,8 +7,6 @@ or another optical flow option, the flow model is used, so that superpixels also
 
 from __future__ import annotations
 
-import atexit
-import gc
 import logging
 import textwrap
 from collections.abc import Sequence
@@ -73,10 +71,9 @@ def main(argv: Sequence[str] | None = None) -> RunSummary | VideoSummary:
 
 
 def command() -> NoReturn:
-    """Run as the installed command, which closes all its files and can skip the final garbage collection."""
-    atexit.register(gc.freeze)
+    """Run as the installed command."""
     cli.run(main)
 
 
 if __name__ == "__main__":
-    cli.run(main)
+    command()

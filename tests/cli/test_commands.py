@@ -197,14 +197,16 @@ def test_ctrl_c_while_a_script_ends_prints_nothing():
         assert (process.stderr.read(), process.wait()) == (b"", 0)
 
 
-def test_the_command_ends_with_its_exit_handlers_but_without_a_garbage_collection():
+@pytest.mark.integration
+def test_the_command_ends_silently_after_loading_the_compiler_of_pytorch():
+    """The accurate models import it. Its extension reports any objects that are not freed at the end."""
     program = """
-import atexit, gc, segment
-atexit.register(lambda: print(gc.get_freeze_count() > len(gc.get_objects())))
-segment.main = lambda: None
+import segment, torch._dynamo
+segment.main = lambda: print("done")
 segment.command()
 """
-    assert start(program).stdout == "True\n"
+    process = start(program)
+    assert (process.stdout, process.stderr) == ("done\n", "")
 
 
 @pytest.mark.parametrize("script", ["segment.py", "train_base_model.py"])
