@@ -27,7 +27,6 @@ from lib.datasets.folder import FolderDataset
 from scenes import make_two_disks
 from ssn_superpixels import Segmenter, shipped_weights
 
-os.environ["HF_HUB_OFFLINE"] = "1"  # read when the client is imported
 gradio_client = pytest.importorskip("gradio_client", reason="needs requirements-demo.txt")
 pytestmark = [pytest.mark.integration, pytest.mark.posix_signals]
 
@@ -72,6 +71,16 @@ sys.addaudithook(refuse)
 signal.signal(signal.SIGUSR2, delete_expired_files)
 signal.signal(signal.SIGUSR1, lambda *_: threading.Thread(target=compute_and_write, daemon=True).start())
 """
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _no_telemetry():
+    """Keep the client from reporting its use. The offline mode would stop the downloads of other tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
+        yield
+
+
 # Keep the browser from downloading updates, and from reaching any other host.
 OFFLINE = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
 OFFLINE.append("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
@@ -92,8 +101,7 @@ def server_folder(tmp_path_factory):
     process = subprocess.Popen(
         [sys.executable, "demo_app.py", *options, "--device=cpu"],
         cwd=cli.REPO_ROOT,
-        env={name: value for name, value in os.environ.items() if name != "HF_HUB_OFFLINE"}
-        | {name: str(value) for name, value in changes.items()},
+        env=os.environ | {name: str(value) for name, value in changes.items()},
         stdout=subprocess.PIPE,
         text=True,
     )
