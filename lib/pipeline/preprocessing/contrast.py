@@ -3,7 +3,7 @@
 import math
 import statistics
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import reduce
 
@@ -45,20 +45,14 @@ def join_contrasts(parts: Iterable[tuple[Contrast, ...]]) -> tuple[Contrast, ...
 def _join_band(parts: Sequence[Contrast]) -> Contrast:
     """Join the contrasts of one band. A part without edges says nothing about the edges of the others."""
 
-    def median(field: str) -> float:
-        values = [getattr(each, field) for each in parts]
+    def median(values: Sequence[float]) -> float:
         return statistics.median([each for each in values if math.isfinite(each)] or values)
 
-    medians = "lower_quartile", "upper_quartile", "noise", "amplitude", "faint_low", "faint_high"
-    return Contrast(
-        margin=statistics.fmean(each.margin for each in parts),
-        **{field: min(getattr(each, field) for each in parts) for field in ("low", "scene_low", "bulk_low")},
-        **{
-            field: max(getattr(each, field) for each in parts)
-            for field in ("high", "scene_high", "bulk_high")
-        },
-        **{field: median(field) for field in medians},
-    )
+    joins: dict[str, Callable[[Sequence[float]], float]] = {"margin": statistics.fmean}
+    joins |= dict.fromkeys(("low", "scene_low", "bulk_low", "rounding"), min)
+    joins |= dict.fromkeys(("high", "scene_high", "bulk_high"), max)
+    columns = zip(Contrast._fields, zip(*parts, strict=True), strict=True)
+    return Contrast._make(joins.get(field, median)(values) for field, values in columns)
 
 
 class VideoContrast:
@@ -92,17 +86,18 @@ def _measure_channels(
         high += _find_excess(reduce(np.maximum, planes), np.greater, high, valid)
     quartiles, bulk = _quantiles(values, 0.25, 0.75), _quantiles(values, _BULK_TAIL, 1 - _BULK_TAIL)
     noise = _measure_noise(differences)
-    amplitude, faint = math.inf, (-math.inf, math.inf)
+    amplitude, faint, rounding = math.inf, (-math.inf, math.inf), math.inf
     is_narrow = bulk[1] - bulk[0] < enough
     if values[0] < values[-1] and (is_narrow or not is_displayable):
-        rounding = np.diff(np.unique(values)).min()  # It hides weaker noise.
+        rounding = float(np.diff(np.unique(values)).min())  # It hides weaker noise.
         planes = np.moveaxis(grid, 2, 0)
         heights = reduce(np.fmax, _filter_maximum(planes) + _filter_maximum(-planes))  # of each 3x3 window
         if is_narrow:
             amplitude = _measure_amplitude(heights, max(noise, rounding))
         if not is_displayable:
             faint = _find_faint_range(grid, differences, heights, (low + high) / 2, rounding)
-    return Contrast._make([low, high, *quartiles, noise, *_measure_margin(values), *bulk, amplitude, *faint])
+    margin = _measure_margin(values)
+    return Contrast._make([low, high, *quartiles, noise, *margin, *bulk, amplitude, *faint, rounding])
 
 
 def _find_faint_range(

@@ -23,6 +23,7 @@ class Contrast(NamedTuple):
     amplitude: float = math.inf  # height of the fainter edges; inf if there are no edges
     faint_low: float = -math.inf  # These two enclose the faint edges of the darker or the brighter part.
     faint_high: float = math.inf
+    rounding: float = math.inf  # smallest step between two values; inf if it was not measured
 
 
 @dataclass(frozen=True, eq=False)

@@ -140,7 +140,8 @@ def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
     extent = max(contrast.bulk_high - contrast.bulk_low, contrast.amplitude)
     span = contrast.high - contrast.low
     faint = contrast.faint_high - contrast.faint_low
-    if _MIN_HIDING_RATIO * faint < min(extent, span):
+    exceeds_8_bits = span > 255 * contrast.rounding  # Otherwise, the image is treated like its 8-bit copy.
+    if exceeds_8_bits and _MIN_HIDING_RATIO * faint < min(extent, span):
         margin = _MIN_KNEE_MARGIN * faint
         return _Curve(contrast.faint_low, contrast.faint_high, _TAIL_WIDTH * margin, slope=faint / span)
     if extent >= span:

@@ -414,6 +414,11 @@ def test_a_compressed_area_keeps_its_own_objects():
     assert contrast_of(scaled[lamp], CELLS[lamp]) < -20
 
 
+def test_a_shadow_is_not_stretched_if_the_values_fit_into_8_bits():
+    image = IMAGE[..., 1] // np.uint8(np.where(np.arange(IMAGE.shape[1]) < 100, 12, 1))
+    np.testing.assert_array_equal(scale(257 * np.uint16(image)), scale(image))
+
+
 def test_tiles_share_the_curve_for_a_bright_area():
     tiles = [draw_lamp(fraction, 30_000)[0] for fraction in (0, 0.5, 1.1, 1.1, 1.1)]
     contrast = join_contrasts(measure_contrast(accept_image(tile)) for tile in tiles)
