@@ -15,8 +15,9 @@ from scipy.ndimage import gaussian_filter
 from lib import cli
 from lib.datasets.davis import read_split
 from lib.files.gdal import import_rasterio
-from lib.files.images import ImageReader, accept_image
+from lib.files.images import ImageReader
 from lib.files.pairing.sequences import list_in_order
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.scaling import show_image
 from scenes import move_disks
 

@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from built_models import weights_of
 from lib.checkpoints.weights import read_checkpoint
-from lib.files.images import accept_image
+from lib.pipeline.preprocessing.in_memory import accept_image
 from ssn_superpixels import InputError, Segmenter, SuperpixelLayer, load_model, slic, superpixels
 
 CAT = torch.tensor(chelsea()).movedim(-1, 0)[None] / 255

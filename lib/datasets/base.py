@@ -17,10 +17,11 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from lib.datasets.channels import ChannelFiles
-from lib.files.images import DEFAULT_READER, accept_image, read_image_shape
+from lib.files.images import DEFAULT_READER, read_image_shape
 from lib.optflow.sources import FlowOfFrame, FlowOfImage
 from lib.pipeline.preprocessing.flow import FrameFlow
 from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Neighbors
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import scale_image, scale_like, show_image
 from lib.runtime.defaults import HOLD_OUT_EVERY, N_FLOW_CHANNELS, VOID

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from lib.files.images import DEFAULT_READER, ImageReader, accept_image, read_mask
+from lib.files.images import DEFAULT_READER, ImageReader, read_mask
 from lib.files.values import read_bands
 from lib.pipeline.preprocessing.flow import FrameFlow
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.points import check_points
 from lib.runtime.defaults import Region

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from lib.files.reading import Bands, StoredImage, check_bands, must_choose, named_errors, to_channels, turn
+from lib.files.reading import Bands, StoredImage, check_bands, must_choose, named_errors, to_channels
+from lib.pipeline.preprocessing.pil_images import turn
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import log_once

@@ -1,4 +1,4 @@
-"""Read images and masks in any common format, and accept images in memory."""
+"""Read images and masks in any common format."""
 
 import logging
 from dataclasses import replace
@@ -11,11 +11,10 @@ from PIL import ExifTags, Image
 
 from lib.files import jpeg2000, pillow, tiff
 from lib.files.gdal import IN_QGIS, Georeference, check_same_grid, read_georeference
-from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, opacity_of, top_of, turn
+from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors
 from lib.pipeline.preprocessing.contrast import measure_contrast
-from lib.pipeline.preprocessing.image import Array, is_opaque, own_copy, to_channels_last
-from lib.pipeline.preprocessing.inputs import Inputs
-from lib.pipeline.preprocessing.overshoot import ROUNDING, check_overshoot, measure_overshoot
+from lib.pipeline.preprocessing.in_memory import separate_colors, split_alpha, top_of
+from lib.pipeline.preprocessing.pil_images import turn, turn_upright
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import ValueRange, check_value_range, show_image
 from lib.runtime.defaults import Region
@@ -120,7 +119,7 @@ def read_brightness(path: Path, shape: tuple[int, int] | None = None) -> np.ndar
 def _read_marks(path: Path, window: Region | None = None) -> tuple[np.ndarray, np.ndarray, StoredImage]:
     """Read what is drawn for another image: colours, 0 without data, opacity (H, W), and the whole file."""
     picture = read_stored(path, window=window).in_whole_bytes()
-    colors, opacity = _split(picture.pixels)
+    colors, opacity = split_alpha(picture.pixels)
     if picture.is_inverted:
         colors = (picture.white or top_of(colors)) - colors
     colors = np.nan_to_num(np.ma.filled(colors, 0))
@@ -208,76 +207,11 @@ def is_image(path: Path) -> bool:
         return False
 
 
-def accept_image(
-    image: Array | Image.Image | RawImage,
-    value_range: ValueRange | None = None,
-    mask: Array | None = None,
-    *,
-    name: str = "the image",
-) -> RawImage:
-    """Validate an image in memory. Only 8 bits are copied, because a result may refer to them.
-
-    Parameters
-    ----------
-    image : ndarray, Tensor, PIL image or RawImage
-        Grayscale or RGB, with or without an alpha channel, as integers or as floats in [0, 1]. The shape is
-        (H, W), (H, W, C) or (C, H, W), or that of a batch of one image. A tensor may be on any device.
-    value_range, mask : optional
-        See `Segmenter.__call__`. With a range, or outside the mask, floats may have any value.
-    name : str
-        What messages call the image.
-
-    Raises
-    ------
-    InputError
-        If the image has another type, shape or range.
-    """
-    if isinstance(image, RawImage):
-        return image
-    try:
-        if isinstance(image, Image.Image):
-            pixels = pillow.turn_upright(pillow.pixels_of(image), image)
-            return to_raw_image(StoredImage(pixels), name)
-        if not isinstance(image, Array):
-            raise InputError(f"must be an array, a tensor or a PIL image, got {type(image)}")
-        pixels = to_channels_last(image)
-        pixels = own_copy(pixels, image) if pixels.dtype == np.uint8 else pixels
-        if pixels.dtype.kind not in "iuf":
-            raise InputError(f"must contain integers, or floats in [0, 1], got {pixels.dtype}")
-        raw = to_raw_image(StoredImage(pixels, white=1 if pixels.dtype.kind == "f" else None), name)
-    except InputError as error:
-        raise InputError(f"{name} {error}") from error
-    if raw.white == 1 and value_range is None:
-        valid = Inputs(raw, mask).valid
-        values = raw.colors if valid is None else raw.colors[valid]
-        if values.size and (float(values.min()) < -ROUNDING or float(values.max()) > 1 + ROUNDING):
-            advice = "pass it without normalization, or set `value_range` for another range"
-            check_overshoot(measure_overshoot(np.moveaxis(raw.colors, 2, 0), valid), name, advice)
-            raw = replace(raw, colors=raw.colors.clip(0, 1))
-    return raw
-
-
 def to_raw_image(stored: StoredImage, name: str, *, bands: Bands | None = None) -> RawImage:
-    """Separate the colors of an image from its nodata and its alpha channel; `bands` were selected for it."""
-    pixels = np.ma.getdata(stored.pixels)
-    has_data = ~np.any(np.ma.getmaskarray(stored.pixels), axis=2) if np.ma.is_masked(stored.pixels) else None
-    if pixels.dtype.kind == "f" and not np.isfinite(pixels).all():
-        is_finite = np.isfinite(pixels).all(axis=2)
-        has_data = is_finite if has_data is None else has_data & is_finite
-    colors, opacity = pixels, None
-    if pixels.shape[2] in (2, 4):
-        _, alpha = _split(pixels if has_data is None else np.where(has_data[..., None], pixels, 0))
-        colors, opacity = pixels[..., :-1], None if alpha is None or is_opaque(alpha) else alpha[..., 0]
-    has_8_bits = pixels.dtype == np.uint8
-    return RawImage(
-        colors,
-        has_data,
-        opacity,
-        white=255 if has_8_bits else stored.white,
-        is_inverted=stored.is_inverted,
-        has_separate_bands=len(bands or ()) > 1 and not (stored.has_colors or has_8_bits),
-        name=name,
-    )
+    """Return the image of a file, with what the file says about it; `bands` were selected for it."""
+    raw = separate_colors(stored.pixels, name, white=stored.white)
+    has_separate_bands = len(bands or ()) > 1 and not (stored.has_colors or stored.pixels.dtype == np.uint8)
+    return replace(raw, is_inverted=stored.is_inverted, has_separate_bands=has_separate_bands)
 
 
 def resize_image(image_rgb: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
@@ -310,7 +244,7 @@ def read_stored(
 def read_upright(path: Path, image: Image.Image, mode: str | None = None) -> np.ndarray:
     """Load a newly opened image in a mode of Pillow, by default its own, and turn it like `read_stored`."""
     orientation = image.getexif().get(ExifTags.Base.Orientation)
-    pixels = pillow.turn_upright(np.asarray(image.convert(mode) if mode else image), image)
+    pixels = turn_upright(np.asarray(image.convert(mode) if mode else image), image)
     if image.format == "TIFF" and orientation and read_header(path)[1] is None:  # It is georeferenced.
         return turn(pixels, {6: 8, 8: 6}.get(orientation, orientation))  # The others undo themselves.
     return pixels
@@ -332,11 +266,3 @@ def _unwrap_bytes(image: RawImage) -> RawImage:
         return image
     logger.warning("%s is tagged as signed, but its values wrap around; reading it as unsigned", image.name)
     return replace(image, colors=unsigned, white=255)
-
-
-def _split(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
-    """Return grey or colours, and the opacity from 0 to 1, (H, W, 1), or None."""
-    if pixels.shape[2] not in (2, 4):
-        return pixels, None
-    opacity = opacity_of(pixels)
-    return pixels[..., :-1], opacity / max(1, opacity.max())  # Floats from 0 to 255 have such an alpha too.

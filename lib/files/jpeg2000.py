@@ -9,9 +9,10 @@ import numpy as np
 from PIL import Image
 
 from lib.files.gdal import HOW_TO_INSTALL, open_raster
-from lib.files.pillow import pixels_of, read_wide_colors
+from lib.files.pillow import read_wide_colors
 from lib.files.reading import Bands, StoredImage, warn_of_unused_bands
 from lib.files.tiff import check_size
+from lib.pipeline.preprocessing.pil_images import pixels_of
 from lib.runtime.errors import need
 
 _FILE_START, _STREAM_START = b"\0\0\0\x0cjP  ", b"\xff\x4f\xff\x51"

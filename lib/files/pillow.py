@@ -7,10 +7,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
-from PIL import ExifTags, Image, PngImagePlugin, TiffImagePlugin
+from PIL import ExifTags, Image, PngImagePlugin
 
 from lib.files.palettes import is_lookup_table, log_lookup_table
-from lib.files.reading import Bands, StoredImage, turn
+from lib.files.reading import Bands, StoredImage
+from lib.pipeline.preprocessing.pil_images import find_grey_step, pixels_of, turn_upright
 from lib.runtime.errors import need
 from lib.runtime.notices import log_once
 
@@ -54,7 +55,7 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
             is_lossy = b"VP8L" not in path.read_bytes()  # the name of pixels without a loss
         elif "I;12" in str(layout):
             white = 2**12 - 1
-        elif image.mode == "L" and (step := _grey_step(layout)) > 1:
+        elif image.mode == "L" and (step := find_grey_step(layout)) > 1:
             pixels, white = pixels // step, 255 // step
         elif ";16" in str(layout) and image.mode.startswith("RGB"):  # Pillow keeps 8 bits
             wide = read_wide_colors(path)
@@ -85,42 +86,6 @@ def read_rgb_profile(path: Path) -> bytes | None:
         profile = image.info.get("icc_profile")
         return profile if isinstance(profile, bytes) and profile[16:20] == b"RGB " else None
     return None
-
-
-def turn_upright(pixels: np.ndarray, image: Image.Image) -> np.ndarray:
-    """Apply the EXIF orientation of an image to the pixels (H, W, ...) that were loaded from it.
-
-    Pillow turns a TIFF file while it loads it, and then removes the orientation.
-    """
-    return turn(pixels, image.getexif().get(ExifTags.Base.Orientation))
-
-
-def pixels_of(image: Image.Image) -> np.ndarray:
-    """Return the pixels of an open image, (H, W, C), not turned; the last of 2 or 4 channels is opacity."""
-    tiles = getattr(image, "tile", None)
-    grey_step = _grey_step(tiles[0][3]) if tiles else 1
-    if isinstance(image, TiffImagePlugin.TiffImageFile):
-        image.filename = ""  # else Pillow maps some files to memory, and turns them wrongly
-    image.load()  # which turns TIFF files, and finds the EXIF after the pixels of PNG files
-    if image.mode == "L" or image.mode.startswith(("I", "F")):
-        pixels, transparent = np.asarray(image)[..., None], image.info.get("transparency")
-        if transparent is None:
-            return pixels
-        opaque = 2**8 - 1 if image.mode == "L" else 2**16 - 1
-        if transparent < grey_step:  # Before version 13.1, Pillow spreads the pixels, but not this value.
-            transparent *= grey_step
-        is_opaque = pixels != transparent
-        return np.concatenate([pixels, (opaque * is_opaque).astype(pixels.dtype)], axis=2)
-    if image.has_transparency_data:
-        image = image.convert("LA" if image.mode == "LA" else "RGBA")
-    elif image.mode != "RGB":
-        image = image.convert("L" if image.mode == "1" else "RGB")
-    return np.asarray(image).reshape(image.height, image.width, -1)
-
-
-def _grey_step(layout: object) -> int:
-    """Return the step between greys of few bits, which Pillow spreads over 0 to 255."""
-    return 85 if "L;2" in str(layout) else 17 if "L;4" in str(layout) else 1
 
 
 def read_wide_colors(path: Path) -> np.ndarray | None:

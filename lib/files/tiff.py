@@ -21,16 +21,9 @@ from lib.files.gdal import (
     read_pages,
 )
 from lib.files.palettes import is_lookup_table, log_lookup_table
-from lib.files.reading import (
-    Bands,
-    StoredImage,
-    check_bands,
-    is_tiff,
-    named_errors,
-    opacity_of,
-    turn,
-    warn_of_unused_bands,
-)
+from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors, warn_of_unused_bands
+from lib.pipeline.preprocessing.in_memory import opacity_of
+from lib.pipeline.preprocessing.pil_images import turn
 from lib.runtime.defaults import Region
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once

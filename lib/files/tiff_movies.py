@@ -13,10 +13,10 @@ from tifffile import PHOTOMETRIC, TiffFile, TiffFileError, TiffPage, TiffPageSer
 
 from lib.files.gdal import NODATA_TAG, ORIENTATION_TAG, read_pages
 from lib.files.palettes import log_lookup_table
-from lib.files.pillow import pixels_of
-from lib.files.reading import StoredImage, named_errors, turn
+from lib.files.reading import StoredImage, named_errors
 from lib.files.tiff import choose_default_bands, describe_pixels, has_lookup_table
 from lib.files.units import to_seconds
+from lib.pipeline.preprocessing.pil_images import pixels_of, turn
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 

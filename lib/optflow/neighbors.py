@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from lib.files.images import accept_image
 from lib.optflow.consistency import drop_invalid_directions
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.shot_changes import is_shot_change
 from lib.optflow.window import FrameWindow
 from lib.pipeline.preprocessing.flow import FrameFlow, check_flow
 from lib.pipeline.preprocessing.image import Neighbors
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.runtime.errors import InputError, size_text

@@ -12,11 +12,12 @@ import numpy as np
 from torch import Tensor
 
 from lib.datasets.channels import find_frame_channels
-from lib.files.images import ImageReader, accept_image
+from lib.files.images import ImageReader
 from lib.files.videos import DEFAULT_FRAME_RATE, Video, open_video
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import open_video_flow
 from lib.pipeline.preprocessing.image import Array, as_array
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import ValueRange
 from lib.runtime.defaults import N_FLOW_CHANNELS

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image
 
-from lib.files.images import accept_image
 from lib.optflow.consistency import find_origins, invert_flow, zero_unknown
 from lib.optflow.estimation import choose_preset, estimate_flow_between
 from lib.optflow.repeats import is_repeat
@@ -22,6 +21,7 @@ from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.preprocessing.contrast import VideoContrast
 from lib.pipeline.preprocessing.flow import Flow, FrameFlow, check_flow
 from lib.pipeline.preprocessing.image import Array, Focus, Neighbors
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.resampling import average_blocks, middle_of_blocks

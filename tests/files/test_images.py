@@ -12,16 +12,9 @@ from PIL import Image
 
 from helpers import insert_png_chunk, make_quadrants, show_file, to_rgb_array
 from lib.files import tiff
-from lib.files.images import (
-    ImageReader,
-    accept_image,
-    is_image,
-    read_image,
-    read_image_shape,
-    read_mask,
-    read_stored,
-)
+from lib.files.images import ImageReader, is_image, read_image, read_image_shape, read_mask, read_stored
 from lib.files.values import read_values
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 

@@ -14,11 +14,11 @@ from PIL import Image
 
 import segment
 from helpers import translated_frames
-from lib.files.images import accept_image
 from lib.files.videos import Video
 from lib.inference.frames import segment_frames
 from lib.optflow.settings import FlowSettings
 from lib.pipeline.encoding.encoder import Encoder
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.runtime.errors import RunError
 from lib.runtime.signals import Stop, stop_flag
 from lib.runtime.threads import count_threads

@@ -10,8 +10,8 @@ from PIL import Image
 import inference_base_model
 from helpers import fails_with, make_quadrants, write_geotiff
 from lib.files.gdal import PIXELS, Georeference
-from lib.files.reading import turn
 from lib.outputs.geopackage import describe_superpixels, write_polygons
+from lib.pipeline.preprocessing.pil_images import turn
 from lib.runtime.errors import InputError
 from ssn_superpixels import Segmenter
 

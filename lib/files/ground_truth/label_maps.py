@@ -17,8 +17,9 @@ from skimage.segmentation import clear_border
 from lib.files.ground_truth.stored_labels import Key, StoredLabels
 from lib.files.images import check_header, lay_over, read_stored, read_upright
 from lib.files.pairing.candidates import folder_of, without_shared_start
-from lib.files.reading import StoredImage, named_errors, opacity_of
+from lib.files.reading import StoredImage, named_errors
 from lib.files.tiff import NODATA_TAG
+from lib.pipeline.preprocessing.in_memory import opacity_of
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
 

@@ -17,10 +17,11 @@ import segment
 from helpers import agreement, show_file, write_frames
 from lib.datasets.folder import FolderDataset
 from lib.evaluation.methods import NetworkMethod
-from lib.files.images import ImageReader, accept_image, read_image
+from lib.files.images import ImageReader, read_image
 from lib.files.videos import open_video
 from lib.pipeline.preprocessing.contrast import VideoContrast, join_contrasts, measure_contrast
 from lib.pipeline.preprocessing.image import split_batch
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.scaling import scale_image, to_uint8
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
