@@ -18,8 +18,9 @@ from lib.checkpoints.weights import read_checkpoint
 from lib.networks.detector import ContourNetwork
 from lib.networks.on_regions import sample_context
 from lib.pipeline.merging.merge_tree import merge_graph
+from lib.pipeline.regions.adjacency import BOUNDARY_OFFSET
 from lib.pipeline.regions.connectivity import OUTSIDE
-from lib.pipeline.regions.region_graph import BOUNDARY_OFFSET, RegionGraph
+from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.device import network_inference
 

@@ -11,7 +11,8 @@ import numpy as np
 from scipy.spatial import KDTree
 
 from lib.datasets.base import renumber
-from lib.pipeline.regions.connectivity import boundary_pixel_pairs, label_of_regions
+from lib.pipeline.regions.adjacency import boundary_pixel_pairs
+from lib.pipeline.regions.connectivity import label_of_regions
 from lib.runtime.defaults import VOID as VOID
 
 

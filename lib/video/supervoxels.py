@@ -12,7 +12,8 @@ from scipy.sparse import coo_array, csr_array
 
 from lib.pipeline.merging.merge_cost import COLOR_WEIGHT
 from lib.pipeline.merging.merge_tree import MergeTree, merge_graph, relabel_edges
-from lib.pipeline.regions.region_graph import BOUNDARY_OFFSET, Boundaries, RegionGraph, combine_edges
+from lib.pipeline.regions.adjacency import BOUNDARY_OFFSET, Boundaries, combine_edges
+from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.signals import stop_flag
 from lib.video.regions import FrameRegions, count_embedding
 from lib.video.tracks import average_features

@@ -11,7 +11,8 @@ from scipy.sparse import coo_array, csr_array
 from scipy.spatial.distance import cdist
 
 from lib.optflow.consistency import NO_PIXEL, find_targets
-from lib.pipeline.regions.connectivity import OUTSIDE, measure_boundaries
+from lib.pipeline.regions.adjacency import measure_boundaries
+from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.region_graph import RegionGraph
 
 # Weight of the tracks in the cost of a merge, and of the earlier frames in the mean features of a track.

@@ -16,7 +16,7 @@ from lib.cli import REPO_ROOT
 from lib.evaluation.methods import N_TRIES, TUNED_SLIC
 from lib.evaluation.tables import write_csv
 from lib.pipeline.plan import Plan
-from lib.pipeline.regions.connectivity import enforce_connectivity
+from lib.pipeline.regions.counts import enforce_connectivity
 from scenes import make_clip
 from ssn_superpixels import Segmenter
 

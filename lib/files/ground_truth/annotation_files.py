@@ -22,7 +22,7 @@ from skimage.draw import ellipse, polygon
 from lib.files.ground_truth.stored_labels import Shape, StoredLabels
 from lib.files.reading import named_errors
 from lib.files.text import read_json, read_lines, read_text
-from lib.pipeline.regions.connectivity import measure_boundaries
+from lib.pipeline.regions.adjacency import measure_boundaries
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once

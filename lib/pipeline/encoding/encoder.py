@@ -22,7 +22,7 @@ from lib.pipeline.encoding.runner import Runner
 from lib.pipeline.encoding.strips import WHOLE_PIXELS, split_for_conversion
 from lib.pipeline.plan import Plan
 from lib.pipeline.preprocessing.image import Picture, as_batch
-from lib.pipeline.regions.connectivity import clean_object_masks
+from lib.pipeline.regions.constraints import clean_object_masks
 from lib.runtime.device import Stopwatch, allocate, network_inference, to_device
 from lib.runtime.errors import InputError
 from lib.runtime.memory import reserve_heap

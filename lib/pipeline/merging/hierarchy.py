@@ -16,13 +16,13 @@ from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.masks import Quotas
 from lib.pipeline.regions.connectivity import (
     OUTSIDE,
-    enforce_count,
     fill_from_neighbors,
     find_components,
     find_fragments,
     label_of_regions,
     number_by_first,
 )
+from lib.pipeline.regions.counts import enforce_count
 from lib.pipeline.regions.region_graph import RegionGraph, rebuild_graph
 from lib.pipeline.regions.stacking import Stack
 from lib.runtime.errors import InputError

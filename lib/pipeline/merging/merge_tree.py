@@ -6,8 +6,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from lib.pipeline.merging.merge_cost import MergeCost, merge_cost
+from lib.pipeline.regions.adjacency import combine_edges
 from lib.pipeline.regions.connectivity import OUTSIDE, number_by_first
-from lib.pipeline.regions.region_graph import RegionGraph, combine_edges
+from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
 
 # The cost of a merge is multiplied by 1 + _FOCUS_WEIGHT * focus. An object in focus that covers an eighth of

@@ -11,15 +11,9 @@ import torch
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.oversegmentation.rims import dissolve_rims
 from lib.pipeline.plan import Plan
-from lib.pipeline.regions.connectivity import (
-    OUTSIDE,
-    enforce_connectivity,
-    enforce_count,
-    find_components,
-    find_parts,
-    label_of_regions,
-    split_regions,
-)
+from lib.pipeline.regions.connectivity import OUTSIDE, find_components, label_of_regions
+from lib.pipeline.regions.constraints import find_parts, split_regions
+from lib.pipeline.regions.counts import enforce_connectivity, enforce_count
 from lib.pipeline.regions.region_graph import Columns, RegionGraph, average_regions, build_region_graph
 from lib.pipeline.regions.stacking import Stack
 from lib.runtime.device import Stopwatch, network_inference, to_device

@@ -1,40 +1,27 @@
 """The region adjacency graph: connected regions, their mean features, and the boundaries between them."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from lib.pipeline.regions.adjacency import Boundaries, find_edges
 from lib.pipeline.regions.connectivity import (
     OUTSIDE,
-    boundary_pixel_pairs,
     fill_from_neighbors,
     find_components,
     find_fragments,
-    find_parts,
     label_of_regions,
     number_by_first,
     order_by_first,
-    split_regions,
 )
+from lib.pipeline.regions.constraints import find_parts, split_regions
 from lib.runtime.device import to_device
 from lib.runtime.pipeline_settings import PipelineSettings
 
 _MAX_FLOAT32_PIXELS = 2**16  # most pixels that are summed in float32; beyond that, the error exceeds 1e-3
-BOUNDARY_OFFSET = 0.05  # is added to the boundary map, so that its geometric mean is never 0
-
-
-class Boundaries(NamedTuple):
-    """Sums along the boundary that the two regions of each edge share, each (E,) float64."""
-
-    lengths: np.ndarray  # in pixel sides
-    log_strengths: np.ndarray | None = None  # sum of log(0.05 + boundary map); None without a boundary map
-
-    def apply(self, function: Callable[[np.ndarray], np.ndarray]) -> Boundaries:
-        """Apply a function to each of the sums that are present."""
-        return Boundaries._make(None if sums is None else function(sums) for sums in self)
 
 
 class Columns(NamedTuple):
@@ -150,7 +137,7 @@ def build_region_graph(
     if merge_features is not None:
         values = torch.from_numpy(merge_features).movedim(-1, 0)
         means = np.hstack([means, average_regions(leaves, sizes, values, sample_step, parts)])
-    edges, boundaries = _find_edges(leaves, len(sizes), contours, extra_contours)
+    edges, boundaries = find_edges(leaves, len(sizes), contours, extra_contours)
     graph = RegionGraph(leaves, sizes, means, edges, boundaries, parts=parts)
     if contours is None:
         return graph
@@ -208,7 +195,7 @@ def rebuild_graph(
         components, old = number_by_first(components, order), old[order]
         sizes = np.bincount(components.ravel() - OUTSIDE)[1:].astype(np.float64)
         object_of = None if object_of is None else object_of[order]
-    edges, boundaries = _find_edges(components, len(old), graph.contours, graph.extra_contours, factor)
+    edges, boundaries = find_edges(components, len(old), graph.contours, graph.extra_contours, factor)
 
     def reorder(values: np.ndarray | None) -> np.ndarray | None:
         """Give each new region the values of the old region that it came from."""
@@ -227,50 +214,3 @@ def rebuild_graph(
         embedding=reorder(graph.embedding),
         parts=reorder(graph.parts),
     )
-
-
-def _find_edges(
-    leaves: np.ndarray,
-    n_regions: int,
-    contours: np.ndarray | None,
-    extra_contours: np.ndarray | None,
-    factor: int = 1,
-) -> tuple[np.ndarray, Boundaries]:
-    """Return the `edges` and `boundaries` of a `RegionGraph`, given boundary maps downsampled by `factor`."""
-    sides = boundary_pixel_pairs(leaves)
-    log_strengths = None
-    if contours is not None:
-        indices = sides
-        if factor > 1:
-            rows, cols = np.divmod(sides, leaves.shape[1])
-            indices = rows // factor * contours.shape[1] + cols // factor
-        strengths = contours.take(indices)
-        if extra_contours is not None:
-            strengths = strengths + extra_contours.take(indices)
-        log_strengths = np.log(BOUNDARY_OFFSET + np.maximum(*strengths))
-    return combine_edges(leaves.take(sides), n_regions, Boundaries(np.ones(sides.shape[1]), log_strengths))
-
-
-def combine_edges(pairs: np.ndarray, n_regions: int, boundaries: Boundaries) -> tuple[np.ndarray, Boundaries]:
-    """Sort the pairs (2, n), put the smaller index first, and combine duplicates by summing `boundaries`."""
-    keys = np.minimum(*pairs).astype(np.int64) * n_regions + np.maximum(*pairs)
-    order = _argsort(keys)
-    keys = keys.take(order)
-    is_first = np.ones(len(keys), dtype=bool)  # np.unique is slower: it hashes before it sorts
-    np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
-    edge_idx = np.empty_like(order)  # of each pair
-    edge_idx[order] = np.cumsum(is_first) - 1
-    keys = keys.compress(is_first)
-    lower = keys // n_regions
-    edges = np.stack([lower, keys - lower * n_regions])
-    return edges, boundaries.apply(lambda sums: np.bincount(edge_idx, sums))
-
-
-def _argsort(keys: np.ndarray) -> np.ndarray:
-    """Return the order of non-negative int64 keys. A sort with the index in the low bits is faster."""
-    n_bits = len(keys).bit_length()
-    if int(keys.max(initial=0)).bit_length() + n_bits > 63:
-        return np.argsort(keys)
-    packed = (keys << n_bits) + np.arange(len(keys))
-    packed.sort()
-    return packed & (2**n_bits - 1)
