@@ -7,7 +7,8 @@ from lib.checkpoints.weights import add_head, load_model
 from lib.networks.head import Head
 from lib.pipeline.plan import Plan, Planner
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter, _Stages
+from lib.segmentation.stages import Stages
+from lib.segmenter import Segmenter
 
 
 class _FinePlanner(Planner):
@@ -22,7 +23,7 @@ class Control(Segmenter):
     To save time, large images without extra channels usually get fewer. That would favor the composite.
     """
 
-    def _select_stages(self) -> _Stages:
+    def _select_stages(self) -> Stages:
         return super()._select_stages()._replace(planner=_FinePlanner(self.model, self._options))
 
 

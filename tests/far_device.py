@@ -18,9 +18,12 @@ from torch.utils.backend_registration import _DummyBackendModule, _setup_private
 
 COPIES = ("_to_copy", "copy_")  # the only operations that may have tensors on two devices,
 INDEXED = ("index", "index_put", "index_put_", "_index_put_impl_")  # but for an index on the CPU
+# The size of these results depends on the values, so the host waits for it, as for a boolean index.
+SIZED_BY_VALUES = ("nonzero", "_unique2", "unique_consecutive", "masked_select", "bincount")
 CONVOLUTIONS = ("convolution", "convolution_backward")
 
 fetched = Counter()  # how often the host read from the device, by operation
+work = Counter()  # "operations" other than views, "waits" of the host, and the "bytes" that it has read
 calls = Counter()  # how often the host pinned memory or synchronized the device
 
 
@@ -33,6 +36,14 @@ class _Backend(_DummyBackendModule):
 
     def is_bf16_supported(self, including_emulation=True):
         return True
+
+    def mem_get_info(self, device=None):
+        return 2**33, 2**33
+
+    def memory_reserved(self, device=None):
+        return 0
+
+    memory_allocated = memory_reserved
 
     def get_device_name(self, device=None):
         return "simulated GPU"
@@ -57,6 +68,7 @@ class FarTensor(torch.Tensor):
 
     def tolist(self):
         fetched["tolist"] += 1
+        work.update(waits=1, bytes=self.near.nbytes)
         return self.near.tolist()
 
     def __reduce_ex__(self, protocol):
@@ -94,6 +106,9 @@ def _compute(operation, args, kwargs):
     is_fetched |= name == "copy_" and not isinstance(args[0], FarTensor)
     if name == "_local_scalar_dense" or is_fetched:
         fetched[name] += 1
+        work.update(waits=1, bytes=args[name == "copy_"].near.nbytes)
+    has_mask = name in INDEXED and any(each is not None and each.dtype == torch.bool for each in args[1])
+    work.update(operations=not operation.is_view, waits=has_mask or name in SIZED_BY_VALUES)
 
     def bring(leaf):
         if isinstance(leaf, FarTensor):

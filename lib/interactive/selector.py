@@ -13,8 +13,8 @@ from lib.interactive.cues import Click, ClickCues
 from lib.interactive.network import ClickEncoding, ClickNetwork, load_click_network
 from lib.interactive.regions import ClickRegions, describe_regions
 from lib.interactive.rules import apply_click
+from lib.pipeline.arrays import Array, as_array
 from lib.pipeline.merging.hierarchy import Hierarchy
-from lib.pipeline.preprocessing.image import Array, as_array
 from lib.pipeline.preprocessing.points import check_points
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.region_graph import RegionGraph

@@ -10,6 +10,8 @@ from typing import Protocol
 import numpy as np
 from scipy.ndimage import distance_transform_edt, map_coordinates
 
+from lib.pipeline.arrays import Array, arange, cast, namespace
+
 NO_PIXEL = -1  # marks flow that leaves the frame, or that fails the forward-backward check
 
 # A pixel passes the forward-backward check if its squared error is below this many squared pixels, plus this
@@ -40,21 +42,22 @@ class StoredFlow(Protocol):
     def read_frame(self, frame_idx: int) -> np.ndarray: ...
 
 
-def find_targets(flow: np.ndarray, step: int = 1) -> np.ndarray:
+def find_targets(flow: Array, step: int = 1) -> Array:
     """Return the nearest pixel that the flow leads to, as an index into the flattened frame, or `NO_PIXEL`.
 
-    The result has an entry for every `step`-th row and column.
+    The result has an entry for every `step`-th row and column. The flow may also be a batch.
     """
-    height, width = flow.shape[:2]
-    y = np.rint(np.arange(0, height, step)[:, None] + flow[::step, ::step, 0]).astype(np.int64)
-    x = np.rint(np.arange(0, width, step) + flow[::step, ::step, 1]).astype(np.int64)
+    (height, width), sampled = flow.shape[-3:-1], flow[..., ::step, ::step, :]
+    y = cast((arange(height, like=flow)[::step, None] + sampled[..., 0]).round(), "int64")
+    x = cast((arange(width, like=flow)[::step] + sampled[..., 1]).round(), "int64")
     is_inside = (y >= 0) & (y < height) & (x >= 0) & (x < width)
-    return np.where(is_inside, y * width + x, NO_PIXEL)
+    return namespace(flow).where(is_inside, y * width + x, NO_PIXEL)
 
 
-def zero_unknown(flow: np.ndarray) -> np.ndarray:
+def zero_unknown(flow: Array) -> Array:
     """Return flow in which unknown vectors are zero, so that their pixels stay in place."""
-    return np.where(np.isfinite(flow), flow, 0)
+    xp = namespace(flow)
+    return xp.where(xp.isfinite(flow), flow, 0)
 
 
 def stack_directions(forward: np.ndarray, backward: np.ndarray) -> np.ndarray:
@@ -181,7 +184,7 @@ def _top_speed(flow: np.ndarray) -> float:
 
 def sparse_step(flow: np.ndarray) -> int:
     """Return the step between the rows and columns that a check on every frame samples."""
-    return max(1, round((flow[..., 0].size / _N_SAMPLES) ** 0.5))
+    return max(1, round((flow.shape[0] * flow.shape[1] / _N_SAMPLES) ** 0.5))
 
 
 def _sample_at_targets(values: np.ndarray, flow: np.ndarray, step: int) -> tuple[np.ndarray, np.ndarray]:

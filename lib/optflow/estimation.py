@@ -11,8 +11,8 @@ from PIL import Image
 from lib.optflow.consistency import stack_directions
 from lib.optflow.plain_floor import clear_plain_floor
 from lib.optflow.repeats import is_repeat
+from lib.pipeline.arrays import Array
 from lib.pipeline.preprocessing.contrast import join_contrasts, measure_contrast
-from lib.pipeline.preprocessing.image import Array
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8

@@ -5,16 +5,19 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
+from torch import Tensor
 
-from lib.optflow.consistency import drop_invalid_directions
 from lib.optflow.settings import choose_flow_settings
-from lib.optflow.shot_changes import is_shot_change
+from lib.optflow.shot_changes import choose_step, differ_in_shot
 from lib.optflow.window import FrameWindow
-from lib.pipeline.preprocessing.flow import FrameFlow, check_flow
-from lib.pipeline.preprocessing.image import Neighbors
+from lib.pipeline.arrays import Array, copy
+from lib.pipeline.preprocessing.flow import Flow, FrameFlow, check_flow
+from lib.pipeline.preprocessing.image import Neighbors, Picture
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.raw_image import RawImage
+from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.errors import InputError, size_text
 
 if TYPE_CHECKING:
@@ -29,27 +32,45 @@ def accept_neighbors(inputs: Inputs, neighbors: Sequence[Any], model: Superpixel
         frames = [each.without_holes() for each in (previous, image, following) if each is not None]
         window = FrameWindow(frames.__getitem__, len(frames), settings, None, inputs.value_range)
         return window.read(0 if previous is None else 1)
-
-    channels = check_flow(inputs.flow, image.shape)
-    starts_shot, ends_shot = _find_shot_changes(replace(inputs, flow=FrameFlow(channels, adjacent)), channels)
-    if settings.drops_invalid and (starts_shot or ends_shot):
-        # A direction that was not given is derived from the other one, and is invalid with it.
-        forward, backward = inputs.flow if isinstance(inputs.flow, tuple | list) else (inputs.flow, None)
-        channels = drop_invalid_directions(
-            channels, starts_shot=starts_shot or backward is None, ends_shot=ends_shot or forward is None
-        )
-    return FrameFlow(channels, Neighbors(None if starts_shot else previous, None if ends_shot else following))
+    return FrameFlow(check_flow(inputs.flow, image.shape), adjacent)
 
 
-def _find_shot_changes(inputs: Inputs, channels: np.ndarray) -> list[bool]:
-    """Return for the previous and the following frame whether it belongs to another shot."""
-    picture = inputs.to_picture(hides_outside=False)
-    inside = True if picture.mask is None else picture.mask[..., None]
+def drop_other_shots(picture: Picture, given_flow: Flow, model: SuperpixelModel) -> list[Picture]:
+    """Return a frame, or each frame of a batch, without neighbors from other shots and the flow to them."""
+    frames = picture.split() if picture.is_batch else [picture]
+    forward, backward = given_flow if isinstance(given_flow, tuple | list) else (given_flow, None)
+    for idx, (starts_shot, ends_shot) in enumerate(zip(*_find_shot_changes(picture), strict=True)):
+        if starts_shot or ends_shot:
+            (previous, following), flow = frames[idx].neighbors, copy(frames[idx].flow)
+            # A direction that was not given is derived from the other one, and is invalid with it.
+            for channels, is_invalid in (
+                (slice(2), ends_shot or forward is None),
+                (slice(2, 4), starts_shot or backward is None),
+            ):
+                if is_invalid and choose_flow_settings(model).drops_invalid:
+                    flow[..., channels] *= 0
+            adjacent = Neighbors(None if starts_shot else previous, None if ends_shot else following)
+            frames[idx] = replace(frames[idx], flow=flow, neighbors=adjacent)
+    return frames
+
+
+def _find_shot_changes(picture: Picture) -> list[list[bool]]:
+    """Return for the previous and the following neighbor of each frame whether it belongs to another shot."""
+    step, inside = choose_step(picture.shape), None if picture.mask is None else picture.mask[..., None]
+
+    def as_tensor(maps: Array) -> Tensor:
+        return (maps if picture.is_batch else torch.from_numpy(np.array([maps]))).float()
+
+    def make_thumbnail(frames: Array) -> Tensor:
+        return as_tensor(average_blocks(frames if inside is None else inside * frames, step))
+
+    current, flow = make_thumbnail(picture.rgb), as_tensor(picture.flow[..., ::step, ::step, :]) / step
     # The flow of the neighbor is unknown, so the frames decide alone.
     return [
-        neighbor is not None
-        and is_shot_change(flow, flow, (inside * neighbor, inside * picture.rgb), is_inverted=True)
-        for neighbor, flow in zip(picture.neighbors, (channels[..., 2:], channels[..., :2]), strict=True)
+        [False] * len(flow)
+        if neighbor is None
+        else differ_in_shot(make_thumbnail(neighbor), current, to_it).tolist()
+        for neighbor, to_it in zip(picture.neighbors, (flow[..., 2:], flow[..., :2]), strict=True)
     ]
 
 

@@ -5,8 +5,10 @@ background and under fast motion. The frames themselves must differ too.
 """
 
 import numpy as np
+import torch
+import torch.nn.functional as F
 from PIL import Image
-from scipy.ndimage import maximum_filter, minimum_filter, uniform_filter
+from torch import Tensor
 
 from lib.optflow.consistency import NO_PIXEL, find_targets, is_consistent, sparse_step, zero_unknown
 
@@ -47,42 +49,55 @@ def is_shot_change(
     if not is_inverted and is_consistent(forward, backward):
         return False
 
-    step = max(_MIN_STEP, sparse_step(backward))
-    origins = find_targets(zero_unknown(backward[::step, ::step]) / step)
-    previous, current = (_make_thumbnail(frame, origins.shape) for frame in frames)
-    warped = np.where((origins == NO_PIXEL)[..., None], previous, previous.reshape(-1, 3)[origins])
-    distances = np.minimum(_color_distance(warped, current), _color_distance(previous, current))
-    texture = np.maximum(_local_range(previous), _local_range(current))
+    step = choose_step(backward.shape[:2])
+    flow = backward[::step, ::step] / step
+    size = flow.shape[1], flow.shape[0]
+    previous, current = (
+        np.asarray(Image.fromarray(each).resize(size, Image.Resampling.BOX)) for each in frames
+    )
+    return bool(differ_in_shot(*(torch.from_numpy(np.float32([each])) for each in (previous, current, flow))))
+
+
+def choose_step(shape: tuple[int, int]) -> int:
+    """Return the factor by which frames (H, W) are downsampled to thumbnails."""
+    return max(_MIN_STEP, sparse_step(np.empty((*shape, 0))))
+
+
+def differ_in_shot(previous: Tensor, current: Tensor, backward: Tensor) -> Tensor:
+    """Return for pairs of thumbnails (B, h, w, 3), float32 up to 255, whether their shots differ, (B,).
+
+    `backward` (B, h, w, 2) is the flow from the current thumbnails to the previous ones, in their pixels.
+    """
+    origins = find_targets(zero_unknown(backward))[..., None]
+    warped = previous.flatten(1, 2).gather(1, origins.clamp(min=0).flatten(1, 2).expand(-1, -1, 3))
+    warped = previous.where(origins == NO_PIXEL, warped.view(previous.shape))
+    distances = torch.minimum(_color_distance(warped, current), _color_distance(previous, current))
+    texture = torch.maximum(_local_range(previous), _local_range(current))
 
     # Turning one frame upside down pairs unrelated pixels.
-    by_chance = _color_distance(previous[::-1, ::-1], current)[texture > _MIN_TOLERANCE]
-    tolerance = np.quantile(by_chance, _CHANCE) if by_chance.size else 0
-    tolerance = np.clip(tolerance, _MIN_TOLERANCE, _MAX_TOLERANCE)
-    n_changed = np.count_nonzero(distances > tolerance)
-    if n_changed <= _MIN_CHANGED * distances.size:
-        return False
+    by_chance = _color_distance(previous.flip(1, 2), current).where(texture > _MIN_TOLERANCE, torch.nan)
+    tolerance = by_chance.nanquantile(_CHANCE, dim=1, keepdim=True).nan_to_num(0)
+    tolerance = tolerance.clamp(_MIN_TOLERANCE, _MAX_TOLERANCE)
+    n_changed = (distances > tolerance).sum(dim=1)
     # A plain background, such as the black bars of a film, also matches across a shot change.
-    n_matched = np.count_nonzero((distances <= tolerance) & (texture > tolerance))
-    return bool(n_matched < _MAX_MATCHED * (n_matched + n_changed))
+    n_matched = ((distances <= tolerance) & (texture > tolerance)).sum(dim=1)
+    return (n_changed > _MIN_CHANGED * distances.shape[1]) & (
+        n_matched < _MAX_MATCHED * (n_matched + n_changed)
+    )
 
 
-def _make_thumbnail(image_rgb: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
-    """Average an image down to `shape` (h, w), and return it as float32."""
-    thumbnail = Image.fromarray(image_rgb).resize((shape[1], shape[0]), Image.Resampling.BOX)
-    return np.asarray(thumbnail, np.float32)
-
-
-def _color_distance(first: np.ndarray, second: np.ndarray) -> np.ndarray:
-    """Return the mean color difference of the 3x3 pixels around each pixel, (h, w), at equal exposure."""
-    darker, brighter = (first, second) if first.mean() < second.mean() else (second, first)
+def _color_distance(first: Tensor, second: Tensor) -> Tensor:
+    """Return the mean color difference of the 3x3 pixels around each pixel, (B, h w), at equal exposure."""
+    is_darker = (first - second).mean(dim=(1, 2, 3), keepdim=True) < 0
+    darker, brighter = first.where(is_darker, second), second.where(is_darker, first)
     is_measurable = (darker > _MIN_TOLERANCE) & (brighter < 255 - _MIN_TOLERANCE)  # neither black nor clipped
-    ratios = brighter[is_measurable] / darker[is_measurable]
-    gain = min(np.median(ratios), _MAX_GAIN) if ratios.size else 1
-    differences = np.abs(np.minimum(gain * darker, 255) - brighter)
-    return uniform_filter(differences.max(axis=2), 3)
+    ratios = (brighter / darker).where(is_measurable, torch.nan).flatten(1)
+    gain = ratios.nanquantile(0.5, dim=1).nan_to_num(1).clamp(max=_MAX_GAIN)[:, None, None, None]
+    differences = ((gain * darker).clamp(max=255) - brighter).abs().amax(dim=3)[:, None]
+    return F.avg_pool2d(F.pad(differences, (1, 1, 1, 1), mode="replicate"), 3, stride=1).flatten(1)
 
 
-def _local_range(image: np.ndarray) -> np.ndarray:
-    """Return the range of the gray levels among the 3x3 pixels around each pixel, (h, w)."""
-    gray = image.mean(axis=2)
-    return maximum_filter(gray, 3) - minimum_filter(gray, 3)
+def _local_range(images: Tensor) -> Tensor:
+    """Return the range of the gray levels among the 3x3 pixels around each pixel, (B, h w)."""
+    gray = images.mean(dim=3)
+    return F.max_pool2d(torch.stack([gray, -gray], dim=1), 3, stride=1, padding=1).sum(dim=1).flatten(1)

@@ -35,6 +35,10 @@ class FragmentClustering(Clustering):
     """Dissolve thin fragments by their shape alone."""
 
     def _split_clusters(self, maps: PixelMaps, labels: np.ndarray, objects: np.ndarray | None) -> np.ndarray:
+        if maps.small.is_batch:
+            return np.stack(
+                [self._split_clusters(*image, None) for image in zip(maps.split(), labels, strict=True)]
+            )
         labels = super()._split_clusters(maps, labels, objects)
         plan, settings = self.plan, self.plan.pipeline
         contours = maps.contours if plan.contour_weight > 0 else None

@@ -45,6 +45,14 @@ def is_discrete_gpu(device: torch.device | str) -> bool:
     return hasattr(getattr(torch, torch.device(device).type, None), "get_device_name")
 
 
+def count_free_bytes(device: torch.device) -> int:
+    """Return the memory of a discrete GPU that new tensors can use, including the cache of PyTorch."""
+    backend = torch.get_device_module(device)
+    return (
+        backend.mem_get_info(device)[0] + backend.memory_reserved(device) - backend.memory_allocated(device)
+    )
+
+
 def resolve_precision(name: str, device: torch.device) -> str:
     """Resolve "auto" to "bf16" on a device with bfloat16 instructions, else to "fp32".
 

@@ -6,7 +6,7 @@ NumPy, PyTorch and OpenCV release the interpreter lock while they compute.
 
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -57,6 +57,14 @@ def worker_threads(n_threads: int) -> Iterator[Mapper]:
             yield partial(_map_ahead, pool, n_threads + 1)
         finally:
             pool.shutdown(cancel_futures=True)
+
+
+def map_for_device[Result](
+    function: Callable[[Any], Result], items: Sequence[Any], device: torch.device
+) -> list[Result]:
+    """Do the work of the host for each image of a batch. For a GPU, which would wait for it, use threads."""
+    with worker_threads(min(len(items), _MAX_THREADS) if is_discrete_gpu(device) else 1) as mapper:
+        return list(mapper(function, items))
 
 
 @contextmanager

@@ -11,7 +11,8 @@ import torch
 
 from lib.datasets.channels import ChannelFiles
 from lib.files.videos import Video
-from lib.pipeline.preprocessing.image import Array, Picture, as_array
+from lib.pipeline.arrays import Array, as_array
+from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.resampling import fit_extra
 from lib.runtime.errors import InputError
 from lib.runtime.scalars import to_count

@@ -7,9 +7,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lib.pipeline.arrays import Array
 from lib.pipeline.merging.merge_cost import MergeCost, choose_thin_width
 from lib.pipeline.merging.merge_tree import merge_graph
-from lib.pipeline.preprocessing.image import Array, Picture
+from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.regions.connectivity import number_by_first, order_by_first
 from lib.runtime.errors import InputError
 from lib.superpixels import SuperpixelGraph, Superpixels

@@ -16,7 +16,7 @@ from lib.files.images import ImageReader
 from lib.files.videos import DEFAULT_FRAME_RATE, Video, open_video
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import open_video_flow
-from lib.pipeline.preprocessing.image import Array, as_array
+from lib.pipeline.arrays import Array, as_array
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import ValueRange

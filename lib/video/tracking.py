@@ -17,10 +17,11 @@ from lib.optflow.consistency import find_origins, invert_flow, zero_unknown
 from lib.optflow.estimation import choose_preset, estimate_flow_between
 from lib.optflow.repeats import is_repeat
 from lib.optflow.shot_changes import is_shot_change
+from lib.pipeline.arrays import Array
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.preprocessing.contrast import VideoContrast
 from lib.pipeline.preprocessing.flow import Flow, FrameFlow, check_flow
-from lib.pipeline.preprocessing.image import Array, Focus, Neighbors
+from lib.pipeline.preprocessing.image import Focus, Neighbors
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.raw_image import RawImage
@@ -29,7 +30,7 @@ from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter, add_features, at_base_resolution
+from lib.segmenter import Segmenter, at_base_resolution
 from lib.superpixels import Superpixels
 from lib.video.tracks import MEMORY, Tracks
 
@@ -226,7 +227,7 @@ class Tracker:
                 graph = self._add_track_features(graph, zero_unknown(average_blocks(step, factor) / factor))
         finest = segmenter.merge(maps, graph, self._n_spixels)
         if with_features:
-            finest = add_features(segmenter, finest, maps)
+            finest = segmenter._select_stages().add_features(finest, maps)
         levels = [*(finest.at(level.n_spixels) for level in self._levels[:-1]), finest]
         with segmenter.stopwatch.stage("tracking"):
             if factor == 1:  # After upsampling, the refined graph would take as long as all of tracking.

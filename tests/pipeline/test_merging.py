@@ -11,9 +11,10 @@ from skimage.measure import label
 
 from lib.pipeline.merging.merge_tree import merge_graph
 from lib.pipeline.regions.adjacency import Boundaries, combine_edges
-from lib.pipeline.regions.connectivity import MIN_SIZE_SHARE, find_components
+from lib.pipeline.regions.connectivity import find_components
 from lib.pipeline.regions.counts import enforce_connectivity, enforce_count
 from lib.pipeline.regions.region_graph import build_region_graph
+from lib.runtime.defaults import MIN_SIZE_SHARE
 from lib.runtime.errors import InputError
 
 

@@ -4,16 +4,16 @@ Gates scale the outputs of both networks: the reliability of the descriptors, an
 of the boundary network. Stored checkpoints depend on them.
 """
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
 from torch import Tensor
 
 from lib.checkpoints.composite_1_8.rank_descriptors import NetworkInput, describe_ranks
+from lib.pipeline.arrays import to_arrays
 from lib.pipeline.encoding.descriptors import Cues
 from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps, fit_given_features
-from lib.pipeline.encoding.guidance import Guidance, choose_cell_size, describe_channels
+from lib.pipeline.encoding.guidance import Guidance, choose_cell_size, describe_channels, stack_cues
 from lib.pipeline.encoding.motion import Motion, describe_flow
 from lib.pipeline.plan import Plan
 from lib.pipeline.preprocessing.image import Picture, as_batch
@@ -30,48 +30,46 @@ _CONFIDENCE_POWER = 8
 class GatedEncoder(Encoder):
     """The encoder of a `GatedCompositeModel`."""
 
-    def describe(self, pictures: Sequence[Picture], plan: Plan) -> list[list[Described]]:
-        return [[image] for group in super().describe(pictures, plan) for image in group]
+    takes_batches = False
 
-    def _guide(self, picture: Picture, small: Picture, factor: int) -> Guidance:
-        return Guidance(self.model.pipeline, small.shape, self.weight)  # It depends on the gates.
+    def _guide(self, picture: Picture, small: Picture, factor: int) -> list[tuple[list[int], Guidance]]:
+        return [([0], Guidance(self.model.pipeline, small.shape, self.weight))]  # It depends on the gates.
 
     @network_inference()
-    def __call__(
-        self, group: Sequence[Described], plan: Plan, given: Tensor | None = None
-    ) -> list[PixelMaps]:
-        ((_, picture, small, _),) = group
+    def __call__(self, image: Described, plan: Plan, given: Tensor | None = None) -> PixelMaps:
+        _, picture, small, _ = image
         settings, factor = self.model.pipeline, plan.factor
         with self.stopwatch.stage("conversion"):
             described, motion = self._describe_own(small, factor)
             trust = described.reliability if self.weight > 0 else 0.0
-            speed = motion.cues(settings) if motion is not None and trust > 0 else None
+            speed = to_arrays(motion.cues(settings)[0]) if motion is not None and trust > 0 else None
             raw = ModelInputs() if speed is None else self.model.inputs._replace(is_described=False)
-            guidance = describe_channels(picture, small, factor, settings, raw, self.weight)
+            ((_, guidance),) = describe_channels(
+                picture, small, factor, settings, raw, self.weight, self.device
+            )
         is_guided = trust > 0 or bool(guidance.cues)
-        given = None if given is None else fit_given_features(given, group[0], plan)
+        given = None if given is None else fit_given_features(given, image, plan)
         with network_inference(self.device):
             encoding, context = replace(self, weight=1.0)._encode(
-                group, plan, skips_features=given is not None
+                image, plan, skips_features=given is not None
             )
         if plan.with_contours and encoding.contours is not None and trust > 0:
             predicted, trust = self._predict(
                 described, speed, small.rgb, encoding.contours[0, 0].cpu().numpy()
             )
-            guidance = guidance.with_cues(predicted)
+            guidance = guidance.with_cues(stack_cues([predicted], self.device))
 
         features, extra = {"base": encoding.features["base"]}, trust * encoding.features["extra"]
         is_clustered = trust > 0
         if speed is not None and speed.features is not None:  # The speed joins the last learned feature.
             is_clustered = True
-            extra[:, -1:] += self._load([upsample_cells(speed.features, speed.factor, small.shape)])
+            extra[:, -1:] += self._load(upsample_cells(speed.features, speed.factor, small.shape))
         if is_clustered:
             features["extra"] = self.weight * extra
-        if (guide := self._load([guidance.features()])) is not None:
+        if (guide := self._load(guidance.features())) is not None:
             features["guide"] = guide
-        image, encoding = group[0]._replace(guidance=guidance), encoding._replace(features=features)
-        (maps,) = self._collect([image], plan, encoding, context, given)
-        return [maps._replace(is_guided=is_guided)]
+        image, encoding = image._replace(guidance=guidance), encoding._replace(features=features)
+        return self._collect(image, plan, encoding, context, given)._replace(is_guided=is_guided)
 
     def _raw_channels(self, small: Picture, factor: int) -> np.ndarray:
         return self._describe_own(small, factor)[0].channels
@@ -79,9 +77,10 @@ class GatedEncoder(Encoder):
     def _describe_own(self, small: Picture, factor: int) -> tuple[NetworkInput, Motion | None]:
         """Describe the channels that the model was trained on. Flow also has a `Motion`."""
         if self.model.inputs.is_flow and small.flow is not None:
-            motion = describe_flow(small.flow)
-            channels = upsample_cells(motion.vectors, motion.factor, small.shape)
-            return NetworkInput(channels, motion.descriptors, motion.factor, motion.reliability), motion
+            motion = describe_flow(as_batch(small.flow).movedim(1, -1))
+            channels = upsample_cells(motion.vectors[0].numpy(), motion.factor, small.shape)
+            cells, reliability = motion.descriptors[0].numpy(), float(motion.reliability)
+            return NetworkInput(channels, cells, motion.factor, reliability), motion
         assert small.extra is not None
         is_halved = min(factor, self.model.pipeline.downsampling) > 1
         return describe_ranks(small.extra, choose_cell_size(small.shape, is_halved=is_halved)), None

@@ -19,9 +19,9 @@ from lib.files.images import DEFAULT_READER, ImageReader, is_image, read_image_s
 from lib.files.values import read_bands
 from lib.inference.classification.bit_depths import find_factors
 from lib.inference.jobs import count_pixels
-from lib.pipeline.plan import choose_factor
+from lib.pipeline.plan import Request, choose_factor
 from lib.pipeline.preprocessing.image import Picture
-from lib.pipeline.preprocessing.masks import paste_values
+from lib.pipeline.preprocessing.masks import WindowIndex, paste_values
 from lib.pipeline.preprocessing.resampling import upsample_cells
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.runtime.errors import InputError
@@ -29,7 +29,7 @@ from lib.runtime.memory import check_memory
 from lib.runtime.notices import log_once, working_on
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper, count_threads, worker_threads
-from lib.segmenter import Segmenter, segment_with_maps
+from lib.segmenter import Segmenter
 from lib.superpixels import Superpixels
 
 logger = logging.getLogger(__name__)
@@ -133,7 +133,7 @@ class FeatureReader:
 
     def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
         """Return superpixels, the mean (S,) of each learned feature, and the boundary map (H, W)."""
-        regions, learned, boundaries, window = segment_with_maps(self.segmenter, picture, self.spixel_size)
+        regions, learned, boundaries, window = _segment_with_maps(self.segmenter, picture, self.spixel_size)
         labels = regions.labels if window is None else regions.labels[window]
         rows, cols = (np.arange(length, dtype=np.int32) // regions.reduced_by for length in labels.shape)
         pairs = labels.ravel() - OUTSIDE, (rows[:, None] * learned.shape[2] + cols).ravel()
@@ -165,3 +165,21 @@ def choose_bands(reader: ImageReader, file: Path) -> ImageReader:
     text = "classes use all bands of %s, and superpixels use %s; `bands` selects others for these"
     logger.info(text, file, " ".join(map(str, bands)))
     return reader._replace(bands=bands)
+
+
+def _segment_with_maps(
+    segmenter: Segmenter, picture: Picture, spixel_size: float
+) -> tuple[Superpixels, np.ndarray, np.ndarray, WindowIndex | None]:
+    """Return superpixels, the learned features (C, h, w), and the probability of a boundary (h, w).
+
+    Both maps keep the resolution at which they were computed, and cover the window that is returned last.
+    """
+    stages = segmenter._select_stages()
+    maps = stages.encode(picture, Request(0, spixel_size))
+    regions, learned = replace(stages.finish(maps), hierarchy=None), np.empty((0, *maps.small.shape))
+    maps = maps._replace(features=maps.features.new_empty(0), context=())  # frees memory for the second pass
+    if segmenter.model.n_learned_features:
+        learned = stages.encoder.learned_features(maps)
+    boundaries = maps.contours if maps.predicted_boundaries is None else maps.predicted_boundaries
+    boundaries = np.zeros(maps.small.shape, np.float32) if boundaries is None else boundaries
+    return regions, learned, boundaries, maps.plan.window

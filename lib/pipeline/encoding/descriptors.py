@@ -7,27 +7,32 @@ from typing import NamedTuple
 
 import numpy as np
 
+from lib.pipeline.arrays import Array, gradient, namespace
+
 # A grid has at least this many gaps. Up to the second width in pixels, its cells are too small to be objects.
 _MIN_GAPS, _MAX_FINE_GAP = 6, 8
 _MIN_DIFFERING = 0.7  # fraction of the adjacent cells of a coarse grid; spaced objects reach about 0.5
 
 
 class Cues(NamedTuple):
-    """Maps that guide the superpixels, already weighted by the `PipelineSettings`."""
+    """Maps that guide the superpixels, already weighted by the `PipelineSettings`.
 
-    features: np.ndarray | None  # (h, w, K): join the pixel features
-    merge_features: np.ndarray | None  # (h, w, L): count only in the cost of a merge
-    edges: np.ndarray  # (h, w): join the boundary map
+    The maps of a batch have a leading axis.
+    """
+
+    features: Array | None  # (h, w, K): join the pixel features
+    merge_features: Array | None  # (h, w, L): count only in the cost of a merge
+    edges: Array  # (h, w): join the boundary map
     factor: int
-    steps: np.ndarray | None = None  # (h, w, C): where each scalar channel places boundaries in upsampling
-    descriptors: np.ndarray | None = None  # (h, w, D), not weighted: input of the fusion network
+    steps: Array | None = None  # (h, w, C): where each scalar channel places boundaries in upsampling
+    descriptors: Array | None = None  # (h, w, D), not weighted: input of the fusion network
 
 
-def find_slopes(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the gradient (dy, dx) of a map (h, w) by central differences; it is 0 along a side of 1."""
+def find_slopes(values: Array) -> tuple[Array, Array]:
+    """Return the gradient (dy, dx) of maps (..., h, w) by central differences; it is 0 along a side of 1."""
     dy, dx = (
-        np.gradient(values, axis=axis) if length > 1 else np.zeros_like(values)
-        for axis, length in enumerate(values.shape)
+        gradient(values, axis) if values.shape[axis] > 1 else namespace(values).zeros_like(values)
+        for axis in (-2, -1)
     )
     return dy, dx
 

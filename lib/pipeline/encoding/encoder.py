@@ -1,11 +1,11 @@
 """First stage of the pipeline: run every network on a batch of images, and return per-pixel maps."""
 
 import math
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -15,13 +15,14 @@ from torch import Tensor
 from lib.networks.head import Head, HeadInput
 from lib.networks.inputs import InputScales, Window, model_input, rgb_to_lab
 from lib.networks.layers import append_features, without_position
+from lib.pipeline.arrays import Array, as_array, convert, take
 from lib.pipeline.encoding.descriptors import Cues
 from lib.pipeline.encoding.guidance import Guidance, describe_channels
 from lib.pipeline.encoding.head_maps import resize_for_head
 from lib.pipeline.encoding.runner import Runner
 from lib.pipeline.encoding.strips import WHOLE_PIXELS, split_for_conversion
 from lib.pipeline.plan import Plan
-from lib.pipeline.preprocessing.image import Picture, as_batch
+from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.regions.constraints import clean_object_masks
 from lib.runtime.device import Stopwatch, allocate, network_inference, to_device
 from lib.runtime.errors import InputError
@@ -30,9 +31,12 @@ from model import Encoding, SuperpixelModel
 
 Context = Sequence[tuple[Tensor, float]]  # features (1, C, h / stride, w / stride), and their stride
 
+_ARRAYS = ("contours", "extra_contours", "merge_features", "steps", "predicted_boundaries")  # of `PixelMaps`
+_TENSORS = ("features", "embedding", "head_embedding")
+
 
 class Described(NamedTuple):
-    """An image that is ready for the networks. For the first three fields, see `PixelMaps`."""
+    """An image or a batch that is ready for the networks. For the first three fields, see `PixelMaps`."""
 
     whole: Picture
     picture: Picture
@@ -41,7 +45,10 @@ class Described(NamedTuple):
 
 
 class PixelMaps(NamedTuple):
-    """Result of `Segmenter.encode`. All maps have the size (h, w) of `small`."""
+    """Result of `Segmenter.encode`. All maps have the size (h, w) of `small`.
+
+    Within the pipeline, it may also hold a batch. Its arrays are then like those of the `Picture`.
+    """
 
     whole: Picture  # the input
     picture: Picture  # its part in `plan.window`, which is all of it unless a mask is sparse
@@ -49,14 +56,14 @@ class PixelMaps(NamedTuple):
     plan: Plan  # the settings for this image
     features: Tensor  # (1, C, h, w), float32, on the device of the model: what is clustered
     groups: dict[str, slice]  # the channels of each group of `features`; see `SuperpixelModel.encode`
-    contours: np.ndarray | None = None  # (h, w), float32: boundary map, of the detector or of the head
-    extra_contours: np.ndarray | None = None  # (h, w), float32: boundary map of the extra channels
-    merge_features: np.ndarray | None = None  # (h, w, K), float32: count only in the cost of a merge
-    steps: np.ndarray | None = None  # (h, w, C), float32: strength of the steps of each extra channel
+    contours: Array | None = None  # (h, w), float32: boundary map, of the detector or of the head
+    extra_contours: Array | None = None  # (h, w), float32: boundary map of the extra channels
+    merge_features: Array | None = None  # (h, w, K), float32: count only in the cost of a merge
+    steps: Array | None = None  # (h, w, C), float32: strength of the steps of each extra channel
     is_guided: bool = False  # True if the descriptors of extra channels contribute to the maps
     embedding: Tensor | None = None  # (1, E, h, w): output of the fusion network, before it is weighted
     extra_weight: float = 1.0  # scales the embedding
-    predicted_boundaries: np.ndarray | None = None  # (h, w): output of the fusion network, from 0 to 1
+    predicted_boundaries: Array | None = None  # (h, w): output of the fusion network, from 0 to 1
     head_embedding: Tensor | None = None  # (1, E, h, w): output of an adapted head, before it is weighted
     context: Context = ()  # the stages of the detector, by which a video graph recognizes objects
 
@@ -64,6 +71,22 @@ class PixelMaps(NamedTuple):
     def factor(self) -> int:
         """The factor by which the image was downsampled."""
         return self.plan.factor
+
+    def split(self) -> list[PixelMaps]:
+        """Return the maps of each image of a batch. Only the outputs of the networks remain tensors."""
+        pictures = self.picture.apply(as_array).split()
+        smalls = pictures if self.factor == 1 else self.small.apply(as_array).split()
+        arrays = {name: as_array(maps) for name in _ARRAYS if (maps := getattr(self, name)) is not None}
+        tensors = {name: maps[:, None] for name in _TENSORS if (maps := getattr(self, name)) is not None}
+        return [
+            self._replace(
+                whole=picture,
+                picture=picture,
+                small=small,
+                **{name: maps[idx] for name, maps in (arrays | tensors).items()},
+            )
+            for idx, (picture, small) in enumerate(zip(pictures, smalls, strict=True))
+        ]
 
 
 @dataclass(frozen=True)
@@ -77,99 +100,104 @@ class Encoder:
     weight: float  # of the extra channels
     stopwatch: Stopwatch
 
-    @network_inference()
-    def describe(self, pictures: Sequence[Picture], plan: Plan) -> list[list[Described]]:
-        """Crop and downsample images of one size, describe their extra channels, and group them by these."""
-        groups = defaultdict(list)  # An extra channel without information adds no features to its image.
-        for whole in pictures:
-            picture = whole.crop(plan.window)
-            if picture.within is not None:
-                within = clean_object_masks(picture.within, plan.n_spixels, picture.mask)
-                picture = replace(picture, within=within)
-            small = picture.downsample(plan.factor)
-            with self.stopwatch.stage("conversion"):
-                guidance = self._guide(picture, small, plan.factor)
-            groups[guidance.layout].append(Described(whole, picture, small, guidance))
-        return list(groups.values())
+    takes_batches: ClassVar[bool] = True
 
-    def __call__(
-        self, group: Sequence[Described], plan: Plan, given: Tensor | None = None
-    ) -> list[PixelMaps]:
+    @network_inference()
+    def describe(self, whole: Picture, plan: Plan) -> list[tuple[list[int], Described]]:
+        """Crop and downsample an image or a batch, and describe its extra channels.
+
+        Returns groups of images, each with its indices. A channel without information adds no features to
+        its image, so only the images of one group can pass through the networks together.
+        """
+        picture = whole.crop(plan.window)
+        if picture.within is not None:
+            picture = replace(
+                picture, within=clean_object_masks(picture.within, plan.n_spixels, picture.mask)
+            )
+        with self.stopwatch.stage("conversion", on_device=True):
+            small = picture.downsample(plan.factor)
+            groups = self._guide(picture, small, plan.factor)
+        if isinstance(picture.array, Tensor):  # No later stage needs the motion, so no result fetches it.
+            picture, small = (Picture(each.array, each.extra, shown=each.shown) for each in (picture, small))
+            whole = picture
+        if len(groups) == 1:
+            return [(groups[0][0], Described(whole, picture, small, groups[0][1]))]
+        described = []
+        for members, guidance in groups:
+            select = partial(take, idx=convert(np.array(members), picture.array))
+            images = picture.apply(select)
+            described.append((members, Described(images, images, small.apply(select), guidance)))
+        return described
+
+    def __call__(self, images: Described, plan: Plan, given: Tensor | None = None) -> PixelMaps:
         """Run each network once on a group of `describe`. The features of a single image may be `given`."""
         with network_inference(self.device):
-            given = None if given is None else fit_given_features(given, group[0], plan)
-            encoding, context = self._encode(group, plan, skips_features=given is not None)
-            return self._collect(group, plan, encoding, context, given)
+            given = None if given is None else fit_given_features(given, images, plan)
+            encoding, context = self._encode(images, plan, skips_features=given is not None)
+            return self._collect(images, plan, encoding, context, given)
 
-    def _encode(
-        self, group: Sequence[Described], plan: Plan, *, skips_features: bool
-    ) -> tuple[Encoding, Context]:
+    def _encode(self, images: Described, plan: Plan, *, skips_features: bool) -> tuple[Encoding, Context]:
         """Load the inputs of the networks that the plan needs, and run `encode` of the model."""
-        channels = self._load_channels([each.small for each in group], plan)
-        descriptors = self._load([each.guidance.descriptors for each in group])
-        if descriptors is None and self.model.is_adapted:
-            descriptors = channels[:, :0]
-        with_fusion = descriptors is not None
-        run = self._runner(plan, with_fusion=with_fusion, skips_features=skips_features and not with_fusion)
-        images = head_input = None
-        if with_fusion or plan.runs_detector:
-            images = self._load(
-                [Picture(each.small.array).downsample(run.detector_factor).array for each in group]
-            )
+        _, picture, small, guidance = images
+        image_rgb, head_input = self._load(small.array), None
         if plan.with_head:
-            resized = self._load([resize_for_head(each.picture.array, plan.head_factor) for each in group])
+            pixels = picture.array if picture.is_batch else picture.array[None].copy()
+            resized = resize_for_head(pixels, plan.head_factor, self.device)
             head_input = HeadInput(resized, stride=plan.head_factor / plan.factor)
-        guide = self._load([each.guidance.features() for each in group])
+        inputs = self.model.make_inputs(
+            *(
+                self._load_channels(image_rgb, small, plan),
+                self.scales,
+                image_rgb,
+                self._load(guidance.descriptors),
+            ),
+            head_input=head_input,
+            with_head=plan.with_head,
+            with_detector=plan.runs_detector,
+        )
+        with_fusion = inputs["descriptors"] is not None
+        run = self._runner(plan, with_fusion=with_fusion, skips_features=skips_features and not with_fusion)
         encoding = self.model.encode(
-            channels, images, descriptors, head_input, guide=guide, weight=self.weight, run=run
+            **inputs, guide=self._load(guidance.features()), weight=self.weight, run=run
         )
         stages = encoding.pyramid if plan.request.with_context else ()
         strides = (run.detector_factor * stride for stride in run.pyramid_strides)
         return encoding._replace(pyramid=()), list(zip(stages, strides, strict=False))
 
     def _collect(
-        self,
-        group: Sequence[Described],
-        plan: Plan,
-        encoding: Encoding,
-        context: Context,
-        given: Tensor | None,
-    ) -> list[PixelMaps]:
-        """Return the maps of each image: the outputs of the networks, and the maps of its extra channels."""
-        features, groups = _join_groups(encoding.features, given, plan)
-        fetched = [  # Each copy waits for the device, so it takes the whole batch.
-            None if maps is None else maps[:, 0].cpu().numpy()
-            for maps in (encoding.contours, encoding.extra_contours, encoding.boundaries)
-        ]
-        batch = []
-        for idx, (whole, picture, small, guidance) in enumerate(group):
-            contours, extra_contours, boundaries = (None if maps is None else maps[idx] for maps in fetched)
-            if boundaries is not None and not np.isfinite(boundaries.sum()):
-                raise InputError("the fusion network gives NaN; check its weights and the extra channels")
-            if extra_contours is not None:
-                guidance = guidance.with_cues(Cues(None, None, extra_contours, factor=1))
-            head_embedding = None
-            if self.model.has_adapted_head and plan.with_head:
-                head_embedding = encoding.features["head"][idx : idx + 1] / Head.EMBEDDING_WEIGHT
-            maps = PixelMaps(
-                *(whole, picture, small, plan, features[idx : idx + 1], groups),
-                contours=contours if plan.with_contours else None,
-                extra_contours=guidance.contours() if plan.with_contours else None,
-                merge_features=guidance.merge_features(),
-                steps=guidance.steps(),
-                is_guided=bool(guidance.cues),
-                embedding=None if encoding.embedding is None else encoding.embedding[idx : idx + 1],
-                extra_weight=1.0 if extra_contours is None else self.weight,
-                predicted_boundaries=boundaries,
-                head_embedding=head_embedding,
-                context=context,
-            )
-            batch.append(maps)
-        return batch
+        self, images: Described, plan: Plan, encoding: Encoding, context: Context, given: Tensor | None
+    ) -> PixelMaps:
+        """Return the outputs of the networks, and the maps of the extra channels."""
+        whole, picture, small, guidance = images
 
-    def _guide(self, picture: Picture, small: Picture, factor: int) -> Guidance:
+        def like_picture(maps: Tensor | None) -> Array | None:
+            return None if maps is None else convert(maps if small.is_batch else maps[0], small.array)
+
+        if encoding.boundaries is not None and not encoding.boundaries.sum().isfinite():
+            raise InputError("the fusion network gives NaN; check its weights and the extra channels")
+        if encoding.extra_contours is not None:
+            guidance = guidance.with_cues(Cues(None, None, encoding.extra_contours[:, 0], factor=1))
+        has_adapted_head = self.model.has_adapted_head and plan.with_head
+        return PixelMaps(
+            *(whole, picture, small, plan, *_join_groups(encoding.features, given, plan)),
+            contours=like_picture(encoding.contours[:, 0].contiguous()) if plan.with_contours else None,
+            extra_contours=like_picture(guidance.contours()) if plan.with_contours else None,
+            merge_features=like_picture(guidance.merge_features()),
+            steps=like_picture(guidance.steps()),
+            is_guided=bool(guidance.cues),
+            embedding=encoding.embedding,
+            extra_weight=1.0 if encoding.extra_contours is None else self.weight,
+            predicted_boundaries=like_picture(
+                None if encoding.boundaries is None else encoding.boundaries[:, 0]
+            ),
+            head_embedding=encoding.features["head"] / Head.EMBEDDING_WEIGHT if has_adapted_head else None,
+            context=context,
+        )
+
+    def _guide(self, picture: Picture, small: Picture, factor: int) -> list[tuple[list[int], Guidance]]:
         """Describe the extra channels, except those that a second feature network takes as they are."""
-        return describe_channels(picture, small, factor, self.model.pipeline, self.model.inputs, self.weight)
+        settings, inputs = self.model.pipeline, self.model.inputs
+        return describe_channels(picture, small, factor, settings, inputs, self.weight, self.device)
 
     def _runner(self, plan: Plan, **options: bool) -> Runner:
         return Runner(self.model, plan, self.with_bfloat16, self.stopwatch, **options)
@@ -189,7 +217,9 @@ class Encoder:
         if not model.n_learned_features:
             raise InputError("a model without a network has no learned features")
         with network_inference(self.device):
-            channels = without_position(self._load_channels([maps.small], maps.plan))
+            channels = without_position(
+                self._load_channels(self._load(maps.small.array), maps.small, maps.plan)
+            )
             groups = model.encode(channels, run=self._runner(maps.plan)).features
         extra = groups.get("extra", maps.embedding)
         if extra is None:
@@ -197,30 +227,34 @@ class Encoder:
         parts = groups["base"][:, : model.n_learned_features], extra, maps.head_embedding
         return torch.cat([each[0] for each in parts if each is not None]).cpu().numpy()
 
-    def _load_channels(self, smalls: Sequence[Picture], plan: Plan) -> Tensor:
+    def _load_channels(self, image_rgb: Tensor, small: Picture, plan: Plan) -> Tensor:
         """Return the result of `model_input`. The conversion to CIELAB uses strips, to save memory."""
-        extra = [self._raw_channels(each, plan.factor) for each in smalls]
+        extra = self._load(self._raw_channels(small, plan.factor))
         channels: Any = None
         with self.stopwatch.stage("conversion", on_device=True):
-            for strip in split_for_conversion(smalls[0].shape):
-                image_lab = rgb_to_lab(self._load([each.array for each in smalls], strip.rows))
-                values, window = self._load(extra, strip.rows), Window(strip.rows.start, strip.image_height)
+            for strip in split_for_conversion(small.shape):
+                image_lab, values = (
+                    rgb_to_lab(strip.read(image_rgb)),
+                    None if extra is None else strip.read(extra),
+                )
+                window = Window(strip.rows.start, strip.image_height)
                 part = model_input(
                     self.model, image_lab, plan.n_cells, self.scales, extra=values, window=window
                 )
                 channels = strip.write(part, channels)
         return channels
 
-    def _raw_channels(self, small: Picture, factor: int) -> np.ndarray | None:
+    def _raw_channels(self, small: Picture, factor: int) -> Array | None:
         """Return the input (h, w, C) of the second feature network, if the model has one."""
         if not self.model.inputs.is_raw:
             return None
         return small.flow if self.model.inputs.is_flow else small.extra
 
-    def _load(self, maps: Sequence[np.ndarray | None], rows: slice = slice(None)) -> Any:
-        """Return a map (h, w, C) of each image as a batch on the device, or None if they lack that map."""
-        parts = [each[rows] for each in maps if each is not None]
-        return to_device(as_batch(*parts), self.device) if parts else None
+    def _load(self, maps: Array | None) -> Any:
+        """Return maps (h, w, C) or (B, h, w, C) as a batch (B, C, h, w) on the device. None stays None."""
+        if maps is None:
+            return None
+        return to_device(maps if maps.ndim == 4 else np.array([maps]), self.device).movedim(-1, 1)
 
 
 def _join_groups(

@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import product
 
 import numpy as np
+import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.pipeline.preprocessing.image import as_batch
+from lib.pipeline.arrays import Array
 from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.device import allocate, to_device
 from lib.runtime.reuse import run_once
@@ -20,17 +21,24 @@ _MAX_TILE_SIDE = 512
 _OVERLAP = 48
 
 
-def resize_for_head(image: np.ndarray, factor: int) -> np.ndarray:
-    """Return an image (H, W, 3) at twice the resolution (h, w) of its downsampled version, (2 h, 2 w, 3)."""
-    height, width = (2 * math.ceil(length / factor) for length in image.shape[:2])
+def resize_for_head(images: Array, factor: int, device: torch.device) -> Tensor:
+    """Return images (B, H, W, 3) at twice their downsampled resolution (h, w), as (B, 3, 2 h, 2 w)."""
+    height, width = (2 * math.ceil(length / factor) for length in images.shape[1:3])
     step = max(1, factor // 2)
-    image = average_blocks(image, step)
+    pixels = to_device(average_blocks(images, step), device).movedim(-1, 1)
+    dtype, pixels = (
+        pixels.dtype,
+        F.pad(pixels.float(), (0, 2, 0, 2), mode="replicate"),
+    )  # covers the rounded size
     if factor % 2:
-        margins = ((0, 2), (0, 2), (0, 0))  # They keep the rounded size from falling short.
-        pixels = as_batch(np.pad(image, margins, "edge"))
-        pixels = F.interpolate(pixels, scale_factor=2 * step / factor, mode="bilinear", antialias=True)
-        image = pixels[0].movedim(0, -1).numpy()[:height, :width]
-    return np.pad(image, ((0, height - image.shape[0]), (0, width - image.shape[1]), (0, 0)), "edge")
+        for scales in (
+            (1, 2 * step / factor),
+            (2 * step / factor, 1),
+        ):  # Only a CPU could resize uint8 itself.
+            pixels = F.interpolate(pixels, scale_factor=scales, mode="bilinear", antialias=True)
+            pixels = pixels.add_(0.5).floor_() if dtype == torch.uint8 else pixels
+        pixels = F.pad(pixels, (0, 1, 0, 1), mode="replicate")
+    return pixels[:, :, :height, :width].to(dtype).contiguous(memory_format=torch.channels_last)
 
 
 def predict_in_tiles(predict: Callable[[Tensor], Sequence[Tensor]], images: Tensor) -> Sequence[Tensor]:

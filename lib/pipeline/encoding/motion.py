@@ -4,6 +4,8 @@ import math
 from typing import NamedTuple
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from lib.pipeline.encoding.descriptors import Cues, find_slopes
 from lib.pipeline.preprocessing.resampling import average_blocks, fill_holes
@@ -28,97 +30,109 @@ _MIN_ERROR = 1e-3  # cells per frame; bounds the weights of the fit
 _BORDER_WEIGHT = 20.0  # additional weight at the border of the image, which is mostly background
 _CURVATURE_PENALTY = 0.03  # on the norm of the quadratic terms, relative to the mean error
 _N_L1_FITS = 5  # These fits approximate the L1 norm. In later ones, far outliers lose all influence.
+_RIDGE = 1e-9  # keeps the equations regular if a tiny grid has fewer points than the fit has terms
 
 
 class Motion(NamedTuple):
-    """Motion relative to the background, on a grid of (h, w) cells; the result of `describe_flow`."""
+    """Motion of a batch relative to the background, on a grid of (h, w) cells; see `describe_flow`."""
 
-    vectors: np.ndarray  # (h, w, 4): [fw_dy, fw_dx, bw_dy, bw_dx], about 1 long on the fastest objects
-    speeds: np.ndarray  # (h, w, 2): lengths of the forward and the backward vectors
+    vectors: Tensor  # (B, h, w, 4): [fw_dy, fw_dx, bw_dy, bw_dx], about 1 long on the fastest objects
+    speeds: Tensor  # (B, h, w, 2): lengths of the forward and the backward vectors
     factor: int  # side of a cell, in pixels
-    reliability: float  # weight without training: 1 on a rigid background, down to 0 under parallax
-    is_still: bool  # True if nothing moves relative to the camera
-    camera: np.ndarray  # (h, w, 4): the flow of the background, in cells
-    relative: np.ndarray  # (h, w, 4): the rest of the flow, in cells
+    reliability: Tensor  # (B,): weight without training, 1 on a rigid background, down to 0 under parallax
+    is_still: Tensor  # (B,): True if nothing moves relative to the camera
+    camera: Tensor  # (B, h, w, 4): the flow of the background, in cells
+    relative: Tensor  # (B, h, w, 4): the rest of the flow, in cells
+    has_flow: Tensor  # (B, 2): False if the forward or the backward flow is zero or unknown everywhere
 
     @property
-    def has_objects(self) -> bool:
-        """True if any motion stands out from the background, so that `cues` are not zero."""
-        slower = np.minimum(self.speeds[..., 0], self.speeds[..., 1])
-        return self.reliability > 0 or slower.max() > _OUTSTANDING
+    def has_objects(self) -> Tensor:
+        """True if any motion stands out from the background, so that `cues` are not zero, (B,)."""
+        return (self.reliability > 0) | (_slower(self.speeds).amax(dim=(1, 2)) > _OUTSTANDING)
 
-    def cues(self, settings: PipelineSettings) -> Cues:
-        """Return the speed as a feature, and its gradient as a boundary map.
+    def cues(self, settings: PipelineSettings) -> list[Cues]:
+        """Return the speed of each frame as a feature, and its gradient as a boundary map.
 
         Motion that is far faster than the rest of the image counts fully, whatever the `reliability`.
         """
-        slower = np.minimum(self.speeds[..., 0], self.speeds[..., 1])
-        speed = self.reliability * slower + (1 - self.reliability) * np.maximum(slower - _OUTSTANDING, 0)
-        edges = settings.motion_edge_weight * np.hypot(*find_slopes(speed))
-        return Cues(settings.motion_weight * speed[..., None], None, edges, self.factor)
+        slower, reliability = _slower(self.speeds), self.reliability[:, None, None]
+        speed = reliability * slower + (1 - reliability) * (slower - _OUTSTANDING).clamp(min=0)
+        edges = settings.motion_edge_weight * torch.hypot(*find_slopes(speed))
+        frames = zip(settings.motion_weight * speed[..., None], edges, strict=True)
+        return [Cues(features, None, its_edges, self.factor) for features, its_edges in frames]
 
     @property
-    def descriptors(self) -> np.ndarray:
-        """The vectors and their lengths, (h, w, 6), which are the input of a flow model."""
-        return np.concatenate([self.vectors, self.speeds], axis=2)
+    def descriptors(self) -> Tensor:
+        """The vectors and their lengths, (B, h, w, 6), which are the input of a flow model."""
+        return torch.cat([self.vectors, self.speeds], dim=3)
 
 
-def describe_flow(flow: np.ndarray) -> Motion:
-    """Describe forward and backward flow, (H, W, 4) float32, by the motion relative to the background.
+def describe_flow(flow: Tensor) -> Motion:
+    """Describe forward and backward flow, (B, H, W, 4) float32, by the motion relative to the background.
 
     A direction without any motion, as in the first and the last frame, is replaced by the negative of the
-    other one.
+    other one. The device must support float64.
     """
-    factor = max(1, round(math.sqrt(flow[..., 0].size / _N_CELLS)))
-    coarse = average_blocks(flow, factor) / factor
-    forward, backward = coarse[..., :2], coarse[..., 2:]
-    if not has_motion(forward):
-        forward[:] = -backward
-    elif not has_motion(backward):
-        backward[:] = -forward
-    coarse = fill_holes(coarse)
-    relative = remove_camera_motion(coarse)
-    speeds = np.hypot(relative[..., ::2], relative[..., 1::2])
-    slower = np.minimum(speeds[..., 0], speeds[..., 1])  # Occlusions spoil one direction at a time.
-    median, fastest = np.percentile(slower, (50, 98)).tolist()
-    unit = max(fastest, _MIN_SPEED)
+    factor = max(1, round(math.sqrt(flow.shape[1] * flow.shape[2] / _N_CELLS)))
+    directions = (average_blocks(flow, factor) / factor).unflatten(3, (2, 2))
+    has_flow = torch.stack([(each.abs() > 0).flatten(1).any(dim=1) for each in directions.unbind(3)], dim=1)
+    coarse = fill_holes(directions.where(has_flow[:, None, None, :, None], -directions.flip(3)).flatten(3))
+    camera = fit_camera(coarse)
+    relative = coarse - camera
+    speeds = torch.hypot(relative[..., ::2], relative[..., 1::2])
+    median, fastest, highest = find_quantiles(_slower(speeds).flatten(1), 0.5, 0.98, 1)
+    unit = fastest.clamp(min=_MIN_SPEED)
     # Long vectors are shortened along their direction, so that rotating the flow rotates the descriptors.
-    lengths = np.arcsinh(speeds / unit)
-    vectors = relative * (lengths / np.maximum(speeds, 1e-12)).repeat(2, axis=2)
-    reliability = 1 / (1 + (math.asinh(median / unit) / _MAX_BACKGROUND_SPEED) ** 4)
-    is_still = bool(slower.max() <= _STILL_SPEED)
-    if is_still or reliability < _MIN_RELIABILITY:
-        reliability = 0.0
-    return Motion(vectors, lengths, factor, reliability, is_still, coarse - relative, relative)
+    lengths = torch.asinh(speeds / unit[:, None, None, None])
+    vectors = relative * (lengths / speeds.clamp(min=1e-12)).repeat_interleave(2, dim=3)
+    reliability = 1 / (1 + (torch.asinh(median / unit) / _MAX_BACKGROUND_SPEED) ** 4)
+    is_still = highest <= _STILL_SPEED
+    reliability = reliability.masked_fill(is_still | (reliability < _MIN_RELIABILITY), 0)
+    return Motion(vectors, lengths, factor, reliability, is_still, camera, relative, has_flow)
 
 
-def has_motion(flow: np.ndarray) -> bool:
-    """Return False if one direction of the flow, (H, W, 2), is zero or unknown everywhere."""
-    return any((np.abs(row) > 0).any() for row in flow)  # The first row usually decides.
-
-
-def remove_camera_motion(flow: np.ndarray) -> np.ndarray:
-    """Subtract the motion of the background from finite flow (h, w, C).
+def fit_camera(flow: Tensor) -> Tensor:
+    """Return the motion of the background in finite flow (B, h, w, C).
 
     The motion of a plane under a moving camera is quadratic in the position. It is fitted by iteratively
     reweighted least squares, so that moving objects count as outliers.
     """
-    y, x = np.meshgrid(*(np.linspace(-0.5, 0.5, n, dtype=np.float32) for n in flow.shape[:2]), indexing="ij")
-    basis = np.stack([np.ones_like(x), x, y, x * x, x * y, y * y], axis=-1)
-    points, vectors = (
-        each[::_FIT_STEP, ::_FIT_STEP].reshape(-1, each.shape[2]).astype(np.float64) for each in (basis, flow)
-    )
-    from_center = 2 * np.abs(points[:, 1:3]).max(axis=1, keepdims=True)  # 1 at the border
+    axes = (torch.linspace(-0.5, 0.5, n, dtype=torch.float64, device=flow.device) for n in flow.shape[1:3])
+    y, x = torch.meshgrid(*axes, indexing="ij")
+    basis = torch.stack([torch.ones_like(x), x, y, x * x, x * y, y * y], dim=-1)
+    points = basis[::_FIT_STEP, ::_FIT_STEP].flatten(0, 1)
+    vectors = flow[:, ::_FIT_STEP, ::_FIT_STEP].flatten(1, 2).double()
+    from_center = 2 * points[:, 1:3].abs().amax(dim=1)  # 1 at the border
     prior = 1 + _BORDER_WEIGHT * from_center**4
-    weights = prior = prior / prior.sum()
-    penalties = np.zeros(6)
+    weights = prior = (prior / prior.sum()).expand(len(flow), -1)
+    penalties = points.new_full((len(flow), 6), _RIDGE)
     for fit_idx in range(_N_FITS):
-        normal_matrix = points.T @ (weights * points) + np.diag(penalties)
-        coefficients = np.linalg.lstsq(normal_matrix, points.T @ (weights * vectors), rcond=None)[0]
-        errors = np.linalg.norm(vectors - points @ coefficients, axis=1, keepdims=True)
-        typical = np.median(errors)
-        weights = prior / (errors + 0.1 * typical + _MIN_ERROR)
+        weighted = points.T * weights[:, None]
+        # Unlike `solve`, this function does not wait for a GPU.
+        coefficients, _ = torch.linalg.solve_ex(
+            weighted @ points + penalties.diag_embed(), weighted @ vectors
+        )
+        errors = (vectors - points @ coefficients).norm(dim=2)
+        typical = find_quantiles(errors, 0.5)[0][:, None]
+        weights = prior / (errors + (0.1 * typical + _MIN_ERROR))
         if fit_idx >= _N_L1_FITS:
-            weights *= (typical + _MIN_ERROR) / (errors + typical + _MIN_ERROR)
-        penalties[3:] = _CURVATURE_PENALTY / (np.linalg.norm(coefficients[3:]) + _MIN_ERROR)
-    return flow - basis @ coefficients.astype(np.float32)
+            weights = weights / (1 + errors / (typical + _MIN_ERROR))
+        penalties[:, 3:] = _CURVATURE_PENALTY / (coefficients[:, 3:].norm(dim=(1, 2))[:, None] + _MIN_ERROR)
+    return (basis.flatten(0, 1) @ coefficients).to(flow.dtype).view(flow.shape)
+
+
+def remove_camera_motion(flow: np.ndarray) -> np.ndarray:
+    """Subtract the motion of the background from the finite flow (h, w, C) of a single frame."""
+    return flow - fit_camera(torch.from_numpy(np.array([flow])))[0].numpy()
+
+
+def find_quantiles(values: Tensor, *fractions: float) -> list[Tensor]:
+    """Return quantiles of each row of values (B, n). This takes fewer operations than `torch.quantile`."""
+    ordered = values.sort(dim=1).values
+    positions = [fraction * (values.shape[1] - 1) for fraction in fractions]
+    return [ordered[:, math.floor(each)].lerp(ordered[:, math.ceil(each)], each % 1) for each in positions]
+
+
+def _slower(speeds: Tensor) -> Tensor:
+    """Return the lower speed of both directions, (B, h, w), because occlusions spoil one at a time."""
+    return torch.minimum(speeds[..., 0], speeds[..., 1])

@@ -15,6 +15,7 @@ from lib.networks.layers import crop_to
 from lib.pipeline.encoding.head_maps import predict_in_tiles
 from lib.pipeline.encoding.strips import split_for_detector, split_for_features
 from lib.pipeline.plan import Plan
+from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.runtime.device import Stopwatch
 from lib.runtime.reuse import run_once
 from model import SuperpixelModel
@@ -76,6 +77,7 @@ class Runner:
 
     def _detect(self, detect: Network, images: Tensor, scale: float) -> Detection:
         """Run the detector. The pyramid of an image in several strips is kept only for a fusion network."""
+        images = average_blocks(images.movedim(1, -1), self.detector_factor).movedim(-1, 1)
         strips = list(split_for_detector(images.shape[2:]))
         n_stages = None if self.with_fusion else self.plan.n_detector_stages
         contours: Any = None

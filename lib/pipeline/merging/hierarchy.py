@@ -6,12 +6,14 @@ from functools import cached_property
 
 import numpy as np
 
+from lib.pipeline.arrays import Array, as_array, cast, copy
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.doubling import Doubling
 from lib.pipeline.merging.merge_cost import MergeCost
-from lib.pipeline.merging.merge_tree import MergeTree, merge_graph
+from lib.pipeline.merging.merge_tree import MergeTree, merge_graph, merge_regions
 from lib.pipeline.merging.refinement import settle_borders
 from lib.pipeline.merging.upsampling import upsample_labels
+from lib.pipeline.plan import Plan
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.masks import Quotas
 from lib.pipeline.regions.connectivity import (
@@ -20,11 +22,11 @@ from lib.pipeline.regions.connectivity import (
     find_components,
     find_fragments,
     label_of_regions,
+    look_up,
     number_by_first,
 )
 from lib.pipeline.regions.counts import enforce_count
 from lib.pipeline.regions.region_graph import RegionGraph, rebuild_graph
-from lib.pipeline.regions.stacking import Stack
 from lib.runtime.errors import InputError
 
 
@@ -32,13 +34,14 @@ from lib.runtime.errors import InputError
 class Hierarchy:
     """Superpixel hierarchy of an image, shared by all of its levels.
 
-    The graph and the tree are computed on first access, because a single level does not need them.
+    The graph and the tree are computed on first access, because a single level does not need them. Within
+    the pipeline, it may also hold a batch, which must be `split` first.
     """
 
     image_rgb: np.ndarray  # (H, W, 3), uint8: the image as it was segmented, with its contrast stretched
     _graph: RegionGraph  # before boundary refinement and upsampling
-    _leaves: np.ndarray | None = None  # the regions of that graph afterwards, if pixels have moved
-    _refined: np.ndarray | None = None  # (n_regions,): superpixel of each region at the refined level
+    _leaves: Array | None = None  # the regions of that graph afterwards, if pixels have moved
+    _refined: Array | None = None  # (n_regions,): superpixel of each region at the refined level
     _within: np.ndarray | None = None
     _factor: int = 1
     _doubling: Doubling | None = None  # upsamples `_leaves`, if they are still downsampled
@@ -82,81 +85,92 @@ class Hierarchy:
             return tree.cut(n_spixels)
         return enforce_count(tree.leaves, n_spixels)  # possible if cells have few pixels each
 
+    def split(self, images: Sequence[PixelMaps]) -> Iterator[Hierarchy]:
+        """Yield the hierarchy of each image of a batch, as arrays. `images` result from `PixelMaps.split`."""
+        refined, leaves = (
+            None if each is None else as_array(cast(each, "int32")) for each in (self._refined, self._leaves)
+        )
+        for idx, (regions, graph) in enumerate(self._graph.split()):
+            own_leaves = None if leaves is None else leaves[idx] - regions.start
+            yield _prepare_upsampling(
+                images[idx], graph, own_leaves, refined[regions] - refined[regions.start], None
+            )
 
-def build_hierarchies(
-    batch: Sequence[PixelMaps], stack: Stack, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None
-) -> Iterator[tuple[np.ndarray, Hierarchy]]:
+
+def merges_batches(plan: Plan) -> bool:
+    """Return True if `build_hierarchy` takes batches with this plan. Other plans merge again at full size."""
+    return plan.is_merged and (plan.factor == 1 or (plan.doubles_labels and plan.with_contours))
+
+
+def build_hierarchy(
+    maps: PixelMaps, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None = None
+) -> tuple[Array, Hierarchy]:
     """Merge the regions of each image to `n_spixels` superpixels, refine their boundaries, and upsample them.
 
-    `merge_cost` replaces the default cost. Boundaries are only refined under a boundary map.
-    Yields the label map of each image, (H, W) int32, and the hierarchy of which it is a level.
+    `merge_cost` replaces the default cost. Boundaries are only refined under a boundary map. In a batch, each
+    image must have more than `n_spixels` regions.
+
+    Returns the label maps (..., H, W), and the hierarchy of which they are a level.
     """
-    plan, regions, leaves = batch[0].plan, None, None
+    picture, plan, refined, leaves = maps.picture, maps.plan, None, None
     if graph.contours is not None or (plan.factor == 1 and plan.quotas is None):
         regions = _merge_regions(graph, n_spixels, plan.quotas, merge_cost, plan.factor)
-        if graph.contours is not None:
-            leaves = settle_borders(graph, regions, stack.period)
-    for idx, (indices, own_graph) in enumerate(stack.split(graph)):
-        own_regions = own_leaves = None
-        if regions is not None and np.ptp(regions[indices]) < n_spixels < len(own_graph.sizes):
-            own_regions = regions[indices] - regions[indices.start]
-            own_leaves = None if leaves is None else leaves[stack.rows(idx)] - indices.start
-        yield _upsample(batch[idx], own_graph, own_leaves, own_regions, n_spixels, merge_cost)
-
-
-def _upsample(
-    maps: PixelMaps,
-    graph: RegionGraph,
-    leaves: np.ndarray | None,
-    refined: np.ndarray | None,
-    n_spixels: int,
-    merge_cost: MergeCost | None,
-) -> tuple[np.ndarray, Hierarchy]:
-    """Return the label map and the hierarchy of one image; see `Hierarchy` for `leaves` and `refined`."""
-    picture, factor, doubling = maps.picture, maps.factor, None
-    if factor > 1:
-        leaves = graph.leaves if leaves is None else leaves
-        if maps.plan.doubles_labels:
-            # The hierarchy upsamples again later, when the caller may have overwritten its channels.
-            extra = None if maps.steps is None else np.array(picture.extra)
-            small = Picture(maps.small.rgb, maps.small.extra)
-            doubling = Doubling(Picture(picture.rgb, extra), small, factor, graph.contours, maps.steps)
-        else:
-            leaves = upsample_labels(leaves, maps.small.rgb, picture.rgb, factor)
-    hierarchy = Hierarchy(
-        picture.rgb, graph, leaves, refined, picture.within, factor, doubling, picture.mask, merge_cost
-    )
+        if picture.is_batch or regions.max() < n_spixels < len(regions):
+            refined, leaves = regions, None if graph.contours is None else settle_borders(graph, regions)
+    hierarchy = _prepare_upsampling(maps, graph._replace(features=None), leaves, refined, merge_cost)
+    doubling, leaves = hierarchy._doubling, hierarchy._leaves
 
     # Mask constraints and joint bilateral upsampling need repairs that only the hierarchy makes.
-    needs_repair = factor > 1 and (doubling is None or picture.within is not None)
+    needs_repair = plan.factor > 1 and (doubling is None or picture.within is not None)
     if refined is None or needs_repair:
-        return _cut_at_full_size(hierarchy, n_spixels, maps.plan.quotas)
-    labels = np.append(refined, np.int32(OUTSIDE))[graph.leaves if leaves is None else leaves]
-    if leaves is None:  # No pixel has moved, so the labels are still numbered by their first pixel.
-        return labels, hierarchy
+        return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
+    labels = look_up(refined, graph.leaves if leaves is None else leaves)
     if doubling is not None:
         labels = _upsample_superpixels(doubling, labels, picture.mask)
     if doubling is None or picture.mask is None:
-        return number_by_first(labels), hierarchy
+        labels = labels if leaves is None else number_by_first(labels)  # Moved pixels may change the order.
+        return labels - labels[:, :1, :1] if picture.is_batch else labels, hierarchy
     # Details of the mask that vanish in the downsampled image can still split or remove a superpixel.
     components = find_components(labels)
     is_intact = np.array_equal(np.sort(components.labels), np.arange(n_spixels))
     if is_intact:
         return components.leaves, hierarchy
-    return _cut_at_full_size(hierarchy, n_spixels, maps.plan.quotas)
+    return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
+
+
+def _prepare_upsampling(
+    maps: PixelMaps,
+    graph: RegionGraph,
+    leaves: Array | None,
+    refined: Array | None,
+    merge_cost: MergeCost | None,
+) -> Hierarchy:
+    """Return a hierarchy with what it needs to reach the size of the image; see there for the arguments."""
+    picture, factor, doubling = maps.picture, maps.factor, None
+    if factor > 1:
+        leaves = graph.leaves if leaves is None else leaves
+        if maps.plan.doubles_labels:
+            # The hierarchy upsamples again later, when the caller may have overwritten its channels.
+            extra = None if maps.steps is None else copy(picture.extra)
+            small = Picture(maps.small.rgb, maps.small.extra)
+            doubling = Doubling(Picture(picture.rgb, extra), small, factor, graph.contours, maps.steps)
+        else:
+            leaves = upsample_labels(leaves, maps.small.rgb, picture.rgb, factor)
+    return Hierarchy(
+        picture.rgb, graph, leaves, refined, picture.within, factor, doubling, picture.mask, merge_cost
+    )
 
 
 def _merge_regions(
     graph: RegionGraph, n_spixels: int, quotas: Quotas | None, merge_cost: MergeCost | None, factor: int
-) -> np.ndarray:
+) -> Array:
     """Return the superpixel of each region. Parts of a mask that downsampling joins add up their quotas."""
     counts: int | np.ndarray = n_spixels
     if quotas is not None and len(quotas.counts) > 1:
         parts = find_components(np.minimum(graph.leaves, 0)).leaves
         counts = np.bincount(parts[tuple(quotas.pixels // factor)], quotas.counts)
         graph = graph._replace(parts=label_of_regions(graph.leaves, parts))
-    tree = merge_graph(graph, counts, cost_function=merge_cost)
-    return tree.region_of_leaf(tree.n_pieces)
+    return merge_regions(graph, counts, merge_cost)
 
 
 def _cut_at_full_size(
@@ -168,17 +182,17 @@ def _cut_at_full_size(
     graph, merge_cost = hierarchy.graph, hierarchy._merge_cost
     regions = _merge_regions(graph, n_spixels, quotas, merge_cost, factor=1)
     hierarchy = Hierarchy(hierarchy.image_rgb, graph._replace(settled=regions), _merge_cost=merge_cost)
-    return np.append(regions, np.int32(OUTSIDE))[graph.leaves], hierarchy
+    return look_up(regions, graph.leaves), hierarchy
 
 
-def _upsample_superpixels(doubling: Doubling, labels: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
+def _upsample_superpixels(doubling: Doubling, labels: Array, mask: np.ndarray | None) -> Array:
     """Upsample a label map. Fragments that the full-size mask cuts off join an adjacent superpixel."""
     labels = doubling.upsample(labels)
     if mask is None:
         return labels
     labels = np.where(mask, labels, np.int32(OUTSIDE))
     components, sizes, owners = find_components(labels)
-    return fill_from_neighbors(labels, np.append(find_fragments(sizes, owners), False)[components])
+    return fill_from_neighbors(labels, look_up(find_fragments(sizes, owners), components, False))
 
 
 def _upsample_nested(
@@ -192,8 +206,8 @@ def _upsample_nested(
     labels = _upsample_superpixels(doubling, spixel_of[leaves], mask)
     # A pixel on which both maps disagree gets any region of its superpixel. It is then a fragment of that
     # region, which `rebuild_graph` gives to an adjacent region of the same superpixel.
-    any_region = np.empty(refined.max() + 1, np.int32)
-    any_region[refined] = np.arange(len(refined))
+    any_region = np.zeros(refined.max() + 1, np.int64)
+    np.maximum.at(any_region, refined, np.arange(len(refined)))
     differs = spixel_of[upsampled] != labels
     upsampled[differs] = any_region[labels[differs]]
     return upsampled

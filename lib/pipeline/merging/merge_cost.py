@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from lib.pipeline.arrays import Array, namespace, sum_columns
 from lib.pipeline.regions.region_graph import RegionGraph
 
 MergeCost = Callable[[RegionGraph], np.ndarray]  # returns a cost of at least 0 for each edge, (E,)
@@ -15,14 +16,14 @@ POSITION_WEIGHT = 0.0006  # Higher values give more compact superpixels.
 THIN_WIDTH = 0.67  # Higher values leave fewer fragments along objects, but lose more thin structures.
 
 
-def merge_cost(graph: RegionGraph) -> np.ndarray:
+def merge_cost(graph: RegionGraph) -> Array:
     """Return the default cost of merging the two regions of each edge, (E,), for any model and count."""
     if graph.uses_ward or graph.boundaries.log_strengths is None:
         return ward_cost(graph)
     return boundary_cost(graph)
 
 
-def boundary_cost(graph: RegionGraph) -> np.ndarray:
+def boundary_cost(graph: RegionGraph) -> Array:
     """Return the cost of half-resolution models under a boundary map, (E,); docs/method.md has the formula.
 
     Unlike in Ward's linkage, the feature distance is not squared, so a small fragment on a strong edge can
@@ -30,12 +31,12 @@ def boundary_cost(graph: RegionGraph) -> np.ndarray:
     therefore survives, and flat areas get compact superpixels.
     """
     squares, columns = graph.squared_differences(), graph.columns
-    color = _sum_columns(squares[:, columns.color])
-    position = _sum_columns(squares[:, columns.position])
+    color = sum_columns(squares[:, columns.color])
+    position = sum_columns(squares[:, columns.position])
     squares[:, columns.position] = 0
-    distance = np.sqrt(_sum_columns(squares))
+    distance = namespace(squares).sqrt(sum_columns(squares))
     boundary = graph.boundary_strengths() ** (BOUNDARY_POWER * graph.contour_weight)
-    thickness = np.minimum(graph.thinner_widths() / graph.thin_width, 1) ** THINNESS_POWER
+    thickness = (graph.thinner_widths() / graph.thin_width).clip(max=1) ** THINNESS_POWER
     one, other = graph.sizes.take(graph.edges)
     dissimilarity = distance * boundary * thickness + COLOR_WEIGHT * color + POSITION_WEIGHT * position
     return one * other / (one + other) * dissimilarity
@@ -46,21 +47,17 @@ def choose_thin_width(spixel_area: float) -> float:
     return THIN_WIDTH * spixel_area**0.25
 
 
-def ward_cost(graph: RegionGraph) -> np.ndarray:
+def ward_cost(graph: RegionGraph) -> Array:
     """Return Ward's linkage (JASA 1963), (E,), for full-resolution models and graphs without a boundary map.
 
     With a boundary map, the cost rises across boundaries. It then falls for thin regions, and if one region
     has less than a quarter of the area of the other.
     """
     one, other = graph.sizes.take(graph.edges)
-    costs = one * other / (one + other) * _sum_columns(graph.squared_differences())
+    costs = one * other / (one + other) * sum_columns(graph.squared_differences())
     if graph.boundaries.log_strengths is None:
         return costs
     costs *= graph.boundary_strengths() ** (1.5 * graph.contour_weight)
-    costs *= np.minimum(graph.thinner_widths() / graph.thin_width, 1)
-    return costs * np.sqrt(np.minimum(4 * np.minimum(one, other) / np.maximum(one, other), 1))
-
-
-def _sum_columns(values: np.ndarray) -> np.ndarray:
-    """Return `values.sum(axis=1)`, which is several times slower for so few columns."""
-    return np.einsum("ec->e", values)
+    costs *= (graph.thinner_widths() / graph.thin_width).clip(max=1)
+    xp = namespace(costs)
+    return costs * xp.sqrt((4 * xp.minimum(one, other) / xp.maximum(one, other)).clip(max=1))

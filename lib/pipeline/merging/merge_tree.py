@@ -1,13 +1,27 @@
 """Region merging: build a superpixel hierarchy by greedily merging the cheapest pair of adjacent regions."""
 
-from copy import copy
+import math
 from dataclasses import dataclass
 
 import numpy as np
 
+from lib.pipeline.arrays import (
+    Array,
+    arange,
+    as_labels,
+    cast,
+    copy,
+    full,
+    min_at,
+    namespace,
+    nonzero,
+    order_by,
+    sum_at,
+    take,
+)
 from lib.pipeline.merging.merge_cost import MergeCost, merge_cost
 from lib.pipeline.regions.adjacency import combine_edges
-from lib.pipeline.regions.connectivity import OUTSIDE, number_by_first
+from lib.pipeline.regions.connectivity import find_roots, look_up, number_by_first
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
 
@@ -16,6 +30,7 @@ from lib.runtime.errors import InputError
 _FOCUS_WEIGHT = 100.0
 
 _AVERAGED = ("means", "tracked_means", "focus")  # fields of the graph that a merge averages
+_PRIME = 2**31 - 1  # modulus of the hash that breaks ties; its square fits int64
 
 
 @dataclass(frozen=True, eq=False)
@@ -68,7 +83,7 @@ class MergeTree:
         ValueError
             If `n_spixels` is not between `n_pieces` and `n_leaves`.
         """
-        return np.append(self.region_of_leaf(n_spixels), np.int32(OUTSIDE))[self.leaves]  # -1 maps to itself
+        return look_up(self.region_of_leaf(n_spixels), self.leaves)
 
     def region_of_leaf(self, n_spixels: int) -> np.ndarray:
         """Return the region of `cut(n_spixels)` that each leaf lies in, (n_leaves,) int32."""
@@ -78,11 +93,8 @@ class MergeTree:
         done = self.merges[: n_leaves - n_spixels]
         parent = np.arange(n_leaves + len(done))
         parent[done] = n_leaves + np.arange(len(done))[:, None]
-        grandparent = parent[parent]
-        while not np.array_equal(parent, grandparent):
-            parent, grandparent = grandparent, grandparent[grandparent]
         # Leaves are in raster order, so the first leaf of a region holds the first pixel of the region.
-        return number_by_first(parent[:n_leaves])
+        return number_by_first(find_roots(parent)[:n_leaves])
 
 
 def merge_graph(
@@ -103,86 +115,98 @@ def merge_graph(
 
     Raises an InputError if a mean of the features is not finite, or if the costs are invalid.
     """
-    if not np.isfinite(graph.means).all():
+    kept, absorbed, costs = _find_merges(graph, n_least, cost_function or merge_cost)
+    node_at = list(range(len(graph.sizes)))  # current tree node of each region
+    children: list[int] = []
+    for node, (one, other) in enumerate(zip(kept.tolist(), absorbed.tolist(), strict=True), len(node_at)):
+        children += node_at[one], node_at[other]
+        node_at[one] = node
+    merges = np.array(children, dtype=np.int64).reshape(-1, 2)
+    return MergeTree(graph.leaves, merges, np.maximum.accumulate(costs))
+
+
+def merge_regions(graph: RegionGraph, n_least: int | np.ndarray, cost_function: MergeCost | None) -> Array:
+    """Return the superpixel of each region after `merge_graph`, (n_regions,), without building its tree."""
+    kept, absorbed, _ = _find_merges(graph, n_least, cost_function or merge_cost)
+    regions = arange(len(graph.sizes), like=kept)
+    parent = copy(regions)
+    parent[absorbed] = kept  # The first region of a superpixel is its root.
+    return as_labels((parent == regions).cumsum(0) - 1).take(find_roots(parent))
+
+
+def _find_merges(
+    graph: RegionGraph, n_least: int | np.ndarray, cost_function: MergeCost
+) -> tuple[Array, Array, Array]:
+    """Return the surviving region, the absorbed region and the cost of each merge, in their order."""
+    xp, n_regions, like = namespace(graph.sizes), len(graph.sizes), graph.sizes
+    if not xp.isfinite(graph.means).all():
         raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
-    graph = graph._replace(**{name: copy(getattr(graph, name)) for name in ("sizes", *_AVERAGED)})
-    n_regions = len(graph.sizes)
-    parts = np.zeros(n_regions, np.int64) if graph.parts is None else graph.parts
-    rank, n_wanted = 0, np.bincount(parts) - n_least  # merges in each part
-    height = np.zeros(n_regions)  # cost of the last merge of a region
-    absorbed_at = np.full(n_regions, np.nan)  # cost of the merge that ended a region; 0 if its rank is lower
-    rounds: list[tuple[np.ndarray, ...]] = []  # cost, rank, round, surviving region, absorbed region
-    # Indexing with `take` and `compress` keeps the rows of `edges` contiguous, which halves the total time.
+    changed = {name: getattr(graph, name) for name in ("sizes", *_AVERAGED)}
+    graph = graph._replace(**{name: copy(each) for name, each in changed.items() if each is not None})
+    parts = full(n_regions, 0, like) if graph.parts is None else cast(graph.parts, "int64")
+    rank, n_parts = 0, int(parts.max()) + 1
+    n_wanted = sum_at(parts, None, n_parts) - n_least  # merges in each part
+    regions = arange(n_regions, like)
+    in_part = regions - min_at(full(n_parts, n_regions, like), parts, regions).take(parts)
+    height = full(n_regions, 0.0, like)  # cost of the last merge of a region
+    absorbed_at = full(n_regions, math.nan, like)  # cost of the merge that ended a region; 0 at a lower rank
+    rounds = [(regions[:0], regions[:0], height[:0], regions[:0])]  # kept, absorbed, cost, rank
+    # Indexing with `take` keeps the rows of `edges` contiguous, which halves the total time.
     while graph.edges.shape[1] > 0:
-        cost, edges = _compute_costs(graph, cost_function or merge_cost), graph.edges
+        cost, edges = _compute_costs(graph, cost_function), graph.edges
         if graph.settled is not None or graph.objects is not None:
             ranks = _rank_merges(graph, edges)
             if ranks.min() > rank:
-                rank, height[:], absorbed_at = ranks.min(), 0, np.minimum(absorbed_at, 0)
-            cost, edges = cost[ranks <= rank], edges.compress(ranks <= rank, axis=1)
-        merged = _find_mutual_nearest(cost, edges, parts, len(rounds))
-        kept, absorbed = edges.take(merged, axis=1)
-        lowest = np.full(len(n_wanted), np.inf)  # No later merge of a part costs less.
-        np.minimum.at(lowest, parts[kept], cost[merged])
-        n_final = np.bincount(parts[absorbed_at <= lowest.take(parts)], minlength=len(n_wanted))
-        if (n_final >= n_wanted).all():
+                rank, height[:], absorbed_at = int(ranks.min()), 0, absorbed_at.clip(max=0)
+            cost, edges = cost[ranks <= rank], take(edges, nonzero(ranks <= rank), axis=1)
+        merged = _find_mutual_nearest(cost, edges, in_part, len(rounds))
+        (kept, absorbed), cost = take(edges, merged, axis=1), cost.take(merged)
+        lowest = min_at(full(n_parts, math.inf, like), parts.take(kept), cost)  # No later merge costs less.
+        if (sum_at(parts, absorbed_at <= lowest.take(parts), n_parts) >= n_wanted).all():
             break
-        height[kept] = absorbed_at[absorbed] = np.maximum.reduce(
-            [cost[merged], height[kept], height[absorbed]]
-        )
-        rounds.append(
-            (height[kept], np.full(len(kept), rank), np.full(len(kept), len(rounds)), kept, absorbed)
-        )
+        cost = xp.maximum(cost, xp.maximum(height.take(kept), height.take(absorbed)))
+        height[kept] = absorbed_at[absorbed] = cost
+        rounds.append((kept, absorbed, cost, full(len(kept), rank, like)))
         graph = _contract(graph, kept, absorbed)
-    if not rounds:
-        return MergeTree(graph.leaves, np.empty((0, 2), np.int64), np.empty(0))
-    cost, ranks, round_idx, kept, absorbed = (np.concatenate(values) for values in zip(*rounds, strict=True))
-    order = np.lexsort([kept, round_idx, cost, ranks, parts[kept]])  # ties go to the earlier round
-    part = parts[kept[order]]
-    order = order[np.arange(len(order)) - np.searchsorted(part, part) < n_wanted[part]]
-    node_at = list(range(n_regions))  # current tree node of each region
-    children: list[int] = []
-    for node, (one, other) in enumerate(
-        zip(kept[order].tolist(), absorbed[order].tolist(), strict=True), n_regions
-    ):
-        children += node_at[one], node_at[other]
-        node_at[one] = node
-    costs = np.maximum.accumulate(cost[order])
-    return MergeTree(graph.leaves, np.array(children, dtype=np.int64).reshape(-1, 2), costs)
+    kept, absorbed, cost, ranks = (xp.concatenate(values) for values in zip(*rounds, strict=True))
+    order = order_by(parts.take(kept), ranks, cost)  # Ties go to the earlier round.
+    part = parts.take(kept.take(order))
+    order = order[arange(len(order), like) - xp.searchsorted(part, part) < n_wanted.take(part)]
+    return kept.take(order), absorbed.take(order), cost.take(order)
 
 
-def _compute_costs(graph: RegionGraph, cost_function: MergeCost) -> np.ndarray:
+def _compute_costs(graph: RegionGraph, cost_function: MergeCost) -> Array:
     """Return the validated cost of each edge, (E,), weighted by the focus."""
-    costs, shape = np.asarray(cost_function(graph), np.float64), (graph.edges.shape[1],)
+    xp, shape = namespace(graph.edges), (graph.edges.shape[1],)
+    costs = xp.asarray(cost_function(graph), dtype=xp.float64, device=graph.edges.device)
     if costs.shape != shape:
         raise InputError(f"must return one cost per edge, {shape}, got {costs.shape}", parameter="merge_cost")
     if not costs.min() >= 0:  # With NaN, no edge would be the cheapest, and merging would never end.
         raise InputError(f"must return costs of at least 0, got {costs.min():g}", parameter="merge_cost")
     if graph.focus is None:
         return costs
-    return costs * (1 + _FOCUS_WEIGHT * np.maximum(*graph.focus.take(graph.edges)))
+    return costs * (1 + _FOCUS_WEIGHT * xp.maximum(*graph.focus.take(graph.edges)))
 
 
-def _contract(graph: RegionGraph, kept: np.ndarray, absorbed: np.ndarray) -> RegionGraph:
+def _contract(graph: RegionGraph, kept: Array, absorbed: Array) -> RegionGraph:
     """Merge pairs of regions. Their sizes and means change in place, and all regions keep their index."""
-    sizes = graph.sizes
-    sizes[kept] += sizes[absorbed]
-    fraction = sizes[absorbed] / sizes[kept]
+    added = graph.sizes.take(absorbed)
+    graph.sizes[kept] = total = graph.sizes.take(kept) + added
     for values in (getattr(graph, name) for name in _AVERAGED):
         if values is not None:
-            own = values.take(kept, axis=0)
-            values[kept] = own + (fraction * (values.take(absorbed, axis=0) - own).T).T
-    target = np.arange(len(sizes))
+            own, fraction = take(values, kept), (added / total).reshape(-1, *[1] * (values.ndim - 1))
+            values[kept] = own + fraction * (take(values, absorbed) - own)
+    target = arange(len(graph.sizes), like=kept)
     target[absorbed] = kept
     return relabel_edges(graph, target)
 
 
-def relabel_edges(graph: RegionGraph, target: np.ndarray) -> RegionGraph:
+def relabel_edges(graph: RegionGraph, target: Array) -> RegionGraph:
     """Move the edges of each region to its `target`, and drop those within a target."""
     edges = target.take(graph.edges)
-    is_edge = edges[0] != edges[1]
-    boundaries = graph.boundaries.apply(lambda sums: sums.compress(is_edge))
-    edges, boundaries = combine_edges(edges.compress(is_edge, axis=1), len(target), boundaries)
+    remaining = nonzero(edges[0] != edges[1])
+    boundaries = graph.boundaries.apply(lambda sums: sums.take(remaining))
+    edges, boundaries = combine_edges(take(edges, remaining, axis=1), len(target), boundaries)
     return graph._replace(edges=edges, boundaries=boundaries)
 
 
@@ -195,25 +219,26 @@ def _rank_merges(graph: RegionGraph, edges: np.ndarray) -> np.ndarray:
     return ranks
 
 
-def _find_mutual_nearest(
-    cost: np.ndarray, edges: np.ndarray, parts: np.ndarray, round_idx: int
-) -> np.ndarray:
-    """Return indices of edges that are the cheapest of both their regions, at most one for each region."""
-    cheapest = np.full(len(parts), np.inf)
-    for ends in edges:
-        np.minimum.at(cheapest, ends, cost)
-    candidates = np.flatnonzero(cost <= np.minimum(*cheapest.take(edges)))
-    edges = edges.take(candidates, axis=1)
-    tied = np.flatnonzero(np.bincount(edges.ravel()) > 1)
-    if len(tied) == 0:
+def _find_mutual_nearest(cost: Array, edges: Array, in_part: Array, round_idx: int) -> Array:
+    """Return indices of edges that are the cheapest of both their regions, at most one for each region.
+
+    `in_part` is the index of each region within its part, so that other parts do not affect a tie.
+    """
+    n_regions = len(in_part)
+    candidates = _find_minima(cost, edges, full(n_regions, math.inf, like=cost))
+    edges = take(edges, candidates, axis=1)
+    if sum_at(edges.ravel(), None, n_regions).max() <= 1:
         return candidates
-    # Ties are broken at random in each round. If they were broken by index, a row of equal regions would
-    # merge only one pair per round.
-    priority, part_of_edge = np.zeros_like(candidates), parts.take(edges[0])
-    for part in np.unique(parts[tied]):
-        in_part = np.flatnonzero(part_of_edge == part)
-        priority[in_part] = np.random.default_rng(round_idx).permutation(len(in_part))
-    first = np.full(len(parts), len(candidates))
+    # Ties are broken by a hash that changes in each round. If they were broken by index, a row of equal
+    # regions would merge only one pair per round. The sum differs among the edges of a region.
+    one, other = in_part.take(edges)
+    seed = (1_000_003 * one + other + 7919 * round_idx) % _PRIME * 48271 % _PRIME
+    priority = seed * seed % _PRIME * 2**31 + one + other
+    return candidates.take(_find_minima(priority, edges, full(n_regions, 2**62, like=cost)))
+
+
+def _find_minima(values: Array, edges: Array, limits: Array) -> Array:
+    """Return the edges whose value is the lowest at both regions. `limits` (n_regions,) are overwritten."""
     for ends in edges:
-        np.minimum.at(first, ends, priority)
-    return candidates[priority == np.minimum(*first.take(edges))]
+        min_at(limits, ends, values)
+    return nonzero(values <= namespace(values).minimum(*limits.take(edges)))

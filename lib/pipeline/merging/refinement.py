@@ -6,10 +6,24 @@ mean, the spatial distance to the region centroid, and the number of neighbors w
 detected object boundaries are fixed.
 """
 
-import numpy as np
+import math
 
-from lib.pipeline.regions.connectivity import OUTSIDE
-from lib.pipeline.regions.neighborhoods import IS_SIMPLE, N_BITS, OFFSETS, SIDES, to_bits
+from lib.pipeline.arrays import (
+    Array,
+    arange,
+    cast,
+    copy,
+    dot_rows,
+    fill_at,
+    full,
+    namespace,
+    nonzero,
+    sum_at,
+    take,
+    to_bits,
+)
+from lib.pipeline.regions.connectivity import OUTSIDE, find_runs, look_up
+from lib.pipeline.regions.neighborhoods import SIDES, Neighborhoods
 from lib.pipeline.regions.region_graph import RegionGraph
 
 # Weights of the energy terms. An increase of the feature term is free up to the tolerance. The squared
@@ -18,100 +32,101 @@ from lib.pipeline.regions.region_graph import RegionGraph
 _FEATURE_WEIGHT, _FEATURE_TOLERANCE, _NEIGHBOR_WEIGHT = 0.009, 1.0, 0.8
 _BOUNDARY_THRESHOLD = 0.15  # pixels with at least this boundary probability are fixed
 _MIN_GAIN = 1e-4  # smaller gains may be rounding errors, which would make pixels oscillate
+_STAYS = 4  # priority of a pixel that does not move; the others have 0 to 3
 
-_IS_REMOVABLE = IS_SIMPLE & (N_BITS <= 4)  # Only the corners of a region move.
 
-
-def settle_borders(graph: RegionGraph, regions: np.ndarray, period: int | None = None) -> np.ndarray:
+def settle_borders(graph: RegionGraph, regions: Array) -> Array:
     """Smooth the boundaries between regions by moving pixels, while keeping every region connected.
 
     Parameters
     ----------
     graph : RegionGraph
         Graph with the features of the pixels and the boundary map.
-    regions : ndarray, shape (n_leaves,), int32
+    regions : ndarray or Tensor, shape (n_leaves,)
         Region of each leaf of the graph, from 0 without gaps.
-    period : int, optional
-        Rows from one image of a batch to the next. Each image counts its own rows, so that it rounds alike.
 
     Returns
     -------
-    ndarray, shape (H, W), int32
+    ndarray or Tensor, shape (..., H, W)
         Leaf of each pixel. A pixel that moves takes the leaf of its neighbor in the new region.
     """
     assert graph.features is not None
     assert graph.contours is not None
-    (_, width, n_channels), n_regions = graph.features.shape, int(regions.max()) + 1
-    stride, period = width + 2, period or len(graph.leaves) + 1
-    steps = OFFSETS @ (stride, 1)
-    leaf = np.pad(graph.leaves, 1, constant_values=OUTSIDE).ravel()
-    region = np.append(regions, np.int32(OUTSIDE)).take(leaf)
-    is_free = np.pad(graph.contours < _BOUNDARY_THRESHOLD, 1).ravel() & (leaf != OUTSIDE)
-    object_of = None if graph.objects is None else np.append(graph.objects, np.int32(OUTSIDE)).take(leaf)
-    active = np.flatnonzero(_find_boundary(region, stride) & is_free)  # movable boundary pixels
-    index_of = np.empty(len(region), np.int64)  # position in `active`, used to remove duplicates
-    priority_at = np.full(len(region), 4, np.uint8)  # 0 to 3 for pixels that are about to move
-    sums = _region_moments(region, stride, period, n_regions)
-    features = _mean_features(graph, regions, n_channels)
-    features[:, graph.columns.position] = 0
-    pixel_features = graph.features.reshape(-1, n_channels)
+    xp, grid = namespace(regions), Neighborhoods(graph.leaves.shape, like=regions)
+    n_regions, leaf = int(regions.max()) + 1, grid.pad(graph.leaves, OUTSIDE)
+    region = look_up(regions, leaf)
+    is_free = grid.pad(graph.contours < _BOUNDARY_THRESHOLD, False) & (leaf != OUTSIDE)
+    object_of = None if graph.objects is None else look_up(graph.objects, leaf)
+    is_corner = grid.is_simple & (grid.n_bits <= 4)  # Only the corners of a region move.
+    pixel = nonzero(_find_boundary(region, grid.stride) & is_free)  # movable boundary pixels
+    index_of = xp.empty_like(region, dtype=xp.int64)  # position in a list of pixels, to remove duplicates
+    priority_at = xp.full_like(region, _STAYS, dtype=xp.uint8)
+    moments = _region_moments(region, grid, n_regions)
+    pixel_features = graph.features.reshape(-1, graph.features.shape[-1])
+    features = _mean_features(graph, regions, n_regions, pixel_features.shape[1])
 
     for _ in range(graph.settings.n_refinement_rounds):
-        if len(active) == 0:
+        if len(pixel) == 0:
             break
         # Find the corner pixels of all regions, and an adjacent region for each of them.
-        index_of[active] = np.arange(len(active))
-        pixel = active[index_of[active] == np.arange(len(active))]
-        own, around = region.take(pixel), region.take(pixel + steps[:, None])
+        own, around = region.take(pixel), region.take(pixel + grid.steps)
         neighbors = to_bits(around == own)
-        kept = np.flatnonzero(_IS_REMOVABLE.take(neighbors))
-        pixel, own, around, neighbors = pixel[kept], own[kept], around.take(kept, axis=1), neighbors[kept]
+        kept = nonzero(is_corner.take(neighbors))
+        pixel, own, neighbors = pixel.take(kept), own.take(kept), neighbors.take(kept)
+        around = take(around, kept, axis=1)
         is_across = (around[SIDES] != own) & (around[SIDES] != OUTSIDE)
         if object_of is not None:  # no pixel leaves its object
-            is_across &= object_of.take(pixel + steps[SIDES, None]) == object_of.take(pixel)
-        side = SIDES[is_across.argmax(axis=0)]  # the first neighbor in another region
-        across = around[side, np.arange(len(side))]
+            is_across &= object_of.take(pixel + grid.steps[SIDES]) == object_of.take(pixel)
+        source = pixel + grid.steps[SIDES].take(cast(is_across, "uint8").argmax(0))  # the first such neighbor
+        across = region.take(source)
         # Compute the gain in the two shape terms: label agreement and distance to the centroid.
-        gain = _NEIGHBOR_WEIGHT * (N_BITS[to_bits(around == across)] - N_BITS[neighbors])
-        row, col = np.divmod(pixel % (period * stride), stride)
-        size, *center = sums
-        centroids = np.stack([*center / size, np.pi / size], dtype=np.float32, casting="same_kind")
-        for sign, label in ((1, own), (-1, across)):
-            y, x, weight = centroids.take(label, axis=1)
-            gain += sign * weight * ((row - y) ** 2 + (col - x) ** 2)
+        gain = _NEIGHBOR_WEIGHT * (grid.n_bits.take(to_bits(around == across)) - grid.n_bits.take(neighbors))
+        moves = xp.stack([pixel, source, own, across, *grid.locate(pixel)])
+        own_spread, new_spread = _measure_spread(moments, moves[2:4], *moves[4:])
+        gain = gain + own_spread - new_spread
         # The feature term is evaluated only for moves that improve the shape.
-        kept = np.flatnonzero(is_across.any(axis=0) & (gain > 0))
-        moves = np.stack([pixel, own, across, row, col, pixel + steps[side]])[:, kept]
-        pixel, own, across, *_ = moves
+        kept = nonzero(is_across.any(0) & (gain > 0))
+        moves = take(moves, kept, axis=1)
         # |p - a|^2 - |p - b|^2 = (b - a) (2 p - a - b) for a pixel p and the region means a and b.
-        one, other = features.take(own, axis=0), features.take(across, axis=0)
-        values = 2 * pixel_features.take(pixel - 2 * (pixel // stride) - width - 1, axis=0) - one - other
-        feature_gain = graph.refinement_weight * _FEATURE_WEIGHT * np.einsum("nc,nc->n", other - one, values)
-        moves = moves[:, gain[kept] + np.minimum(feature_gain + _FEATURE_TOLERANCE, 0) > _MIN_GAIN]
-        pixel, own, across, row, col, _ = moves
+        one, other = take(features, moves[2]), take(features, moves[3])
+        values = 2 * take(pixel_features, grid.unpadded(moves[0])) - one - other
+        feature_gain = graph.refinement_weight * _FEATURE_WEIGHT * dot_rows(other - one, values)
+        gain = gain.take(kept) + (feature_gain + _FEATURE_TOLERANCE).clip(max=0)
+        pixel, source, own, across, row, col = take(moves, nonzero(gain > _MIN_GAIN), axis=1)
         # Adjacent pixels must not move in the same round. Their parity decides which one has priority.
-        adjacent, priority = pixel + steps[:, None], row % 2 * 2 + col % 2
-        active = np.append(adjacent, pixel)
-        active = active[is_free.take(active)]
+        adjacent, priority = pixel + grid.steps, cast(row % 2 * 2 + col % 2, "uint8")
         priority_at[pixel] = priority
-        is_first = (priority_at.take(adjacent) > priority).all(axis=0)
-        priority_at[pixel] = 4
-        pixel, own, across, row, col, source = moves[:, is_first]
-        region[pixel], leaf[pixel] = across, leaf[source]
-        for sign, label in ((-1, own), (1, across)):
-            sums += sign * np.stack([np.bincount(label, values, n_regions) for values in (None, row, col)])
-    return leaf.reshape(-1, stride)[1:-1, 1:-1].copy()
+        is_first = (priority_at.take(adjacent) > priority).all(0)
+        fill_at(priority_at, pixel, _STAYS)
+        source = xp.where(is_first, source, pixel)
+        region[pixel], leaf[pixel] = region.take(source), leaf.take(source)
+        moved = xp.stack([is_first, is_first * row, is_first * col]).T
+        moments += sum_at(across, moved, n_regions) - sum_at(own, moved, n_regions)
+        # Exactly one copy of each pixel finds its own index again, whichever assignment wins.
+        pixel = xp.concatenate([adjacent.ravel(), pixel])
+        index_of[pixel] = indices = arange(len(pixel), like=pixel)
+        pixel = pixel.take(nonzero((index_of.take(pixel) == indices) & is_free.take(pixel)))
+    return copy(grid.crop(leaf))
 
 
-def _mean_features(graph: RegionGraph, regions: np.ndarray, n_channels: int) -> np.ndarray:
-    """Return the mean pixel features of each region, (n_regions, C) float32."""
-    sums = np.stack([np.bincount(regions, graph.sizes * mean) for mean in graph.means.T[:n_channels]], axis=1)
-    return (sums / np.bincount(regions, graph.sizes)[:, None]).astype(np.float32)
+def _measure_spread(moments: Array, regions: Array, row: Array, col: Array) -> Array:
+    """Return the squared distance of pixels (n,) to the centroids of regions (2, n), in squared radii."""
+    size, row_sum, col_sum = moments.T
+    shapes = cast(namespace(size).stack([row_sum / size, col_sum / size, math.pi / size]), "float32")
+    y, x, weight = (each.take(regions) for each in cast(shapes, "float64"))
+    return weight * ((row - y) ** 2 + (col - x) ** 2)
 
 
-def _find_boundary(values: np.ndarray, stride: int) -> np.ndarray:
+def _mean_features(graph: RegionGraph, regions: Array, n_regions: int, n_channels: int) -> Array:
+    """Return the mean pixel features of each region, (n_regions, C) float32, with a position of 0."""
+    sums = sum_at(regions, graph.sizes[:, None] * graph.means[:, :n_channels], n_regions)
+    sums[:, graph.columns.position] = 0
+    return copy(cast(sums / sum_at(regions, graph.sizes, n_regions)[:, None], "float32"))
+
+
+def _find_boundary(values: Array, stride: int) -> Array:
     """Return a mask of the pixels of a flattened label map that have a neighbor with another label."""
-    is_boundary = np.zeros(len(values), bool)
+    is_boundary = full(len(values), False, like=values)
     for step in (1, stride):
         differs = values[step:] != values[:-step]
         is_boundary[step:] |= differs
@@ -119,12 +134,9 @@ def _find_boundary(values: np.ndarray, stride: int) -> np.ndarray:
     return is_boundary
 
 
-def _region_moments(region: np.ndarray, stride: int, period: int, n_regions: int) -> np.ndarray:
-    """Return the area of each region and the sums of its row and column coordinates, (3, n_regions)."""
-    ends = np.flatnonzero(region[1:] != region[:-1])  # last pixel of each run of equal labels
-    n_pixels, last = np.diff(ends), ends[1:]
-    is_inside = region[last] != OUTSIDE
-    n_pixels, last = n_pixels[is_inside], last[is_inside]
-    row, col = np.divmod(last % (period * stride), stride)
-    values = n_pixels, n_pixels * row, n_pixels * (col - (n_pixels - 1) / 2)
-    return np.stack([np.bincount(region[last], value, n_regions) for value in values])
+def _region_moments(region: Array, grid: Neighborhoods, n_regions: int) -> Array:
+    """Return the area of each region and the sums of its row and column coordinates, (n_regions, 3)."""
+    xp, starts = namespace(region), find_runs(region)  # The last run lies in the margin.
+    n_pixels, (row, col) = cast(xp.diff(starts), "float64"), grid.locate(starts[:-1])
+    values = xp.stack([n_pixels, n_pixels * row, n_pixels * (col + (n_pixels - 1) / 2)]).T
+    return sum_at(region.take(starts[:-1]) - OUTSIDE, values, n_regions + 1)[1:]

@@ -1,13 +1,14 @@
 """Second stage of the pipeline: cluster the pixels into fine superpixels, and build their adjacency graph."""
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
+from lib.pipeline.arrays import Array, convert, namespace
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.oversegmentation.rims import dissolve_rims
 from lib.pipeline.plan import Plan
@@ -15,7 +16,6 @@ from lib.pipeline.regions.connectivity import OUTSIDE, find_components, label_of
 from lib.pipeline.regions.constraints import find_parts, split_regions
 from lib.pipeline.regions.counts import enforce_connectivity, enforce_count
 from lib.pipeline.regions.region_graph import Columns, RegionGraph, average_regions, build_region_graph
-from lib.pipeline.regions.stacking import Stack
 from lib.runtime.device import Stopwatch, network_inference, to_device
 from lib.runtime.errors import InputError
 from lib.slic import slic, slic_labels
@@ -25,8 +25,6 @@ from model import SuperpixelModel
 # A distance sums the squared differences of up to a few hundred features. Below this bound, the sum stays
 # below the largest float32, 3.4e38.
 _MAX_FEATURE = 1e17
-
-_STACKED = ("features", "contours", "extra_contours", "merge_features", "embedding")  # of `PixelMaps`
 
 
 @dataclass(frozen=True)
@@ -38,28 +36,28 @@ class Clustering:
     stopwatch: Stopwatch
 
     @network_inference()
-    def region_graph(self, batch: Sequence[PixelMaps], stack: Stack) -> RegionGraph:
-        """Return the graph of the connected fine regions of all images.
+    def region_graph(self, maps: PixelMaps) -> RegionGraph:
+        """Return the graph of the connected fine regions of an image or a batch.
 
-        Only a single image may have a mask or constraints. It gets at least as many regions as requested.
+        A single image gets at least as many regions as requested.
         """
-        labels, picture, n_spixels = self._find_labels(batch), batch[0].small, self.plan.n_spixels
-        with self.stopwatch.stage("regions"):
-            stacked = {name: stack.join([getattr(each, name) for each in batch]) for name in _STACKED}
-            maps = batch[0]._replace(**stacked)
-            objects = None if picture.within is None else find_parts(picture.within, labels[0])
-            clusters = [self._split_clusters(*pair, objects) for pair in zip(batch, labels, strict=True)]
-            leaves = find_components(stack.join(clusters, OUTSIDE)).leaves
-            graph = self._dissolve_rims(self._build_graph(maps, stack, leaves, objects), maps)
-            if len(batch) == 1 and len(graph.sizes) < n_spixels <= graph.sizes.sum():  # tiny cells
-                leaves = enforce_count(graph.leaves, n_spixels)
-                graph = self._build_graph(maps, stack._replace(sample_step=1), leaves, objects)
+        labels, picture, n_spixels = self._find_labels(maps), maps.small, self.plan.n_spixels
+        with self.stopwatch.stage("regions", on_device=True):
+            objects = None if picture.within is None else find_parts(picture.within, labels)
+            leaves = find_components(self._split_clusters(maps, labels, objects)).leaves
+            graph = self._dissolve_rims(
+                self._build_graph(maps, leaves, objects, self.model.sample_step), maps
+            )
+            if not picture.is_batch and len(graph.sizes) < n_spixels <= graph.sizes.sum():  # tiny cells
+                graph = self._build_graph(
+                    maps, enforce_count(graph.leaves, n_spixels), objects, sample_step=1
+                )
             return graph
 
     @network_inference()
     def labels(self, maps: PixelMaps) -> np.ndarray:
         """Return the label map of the clusters themselves, without region merging, as in the paper."""
-        labels, plan = self._find_labels([maps])[0], self.plan
+        labels, plan = self._find_labels(maps), self.plan
         _check_features(*map(float, maps.features.aminmax()))
         with self.stopwatch.stage("merging"):
             if plan.request.connected:
@@ -73,21 +71,21 @@ class Clustering:
         """Return the soft assignment of the pixels to the fine superpixels."""
         return slic(**self._slic_arguments(maps))
 
-    def _split_clusters(self, maps: PixelMaps, labels: np.ndarray, objects: np.ndarray | None) -> np.ndarray:
+    def _split_clusters(self, maps: PixelMaps, labels: Array, objects: np.ndarray | None) -> Array:
         """Split the clusters of an image along the boundaries of its mask constraints."""
         return labels if objects is None else split_regions(labels, objects)
 
     def _dissolve_rims(self, graph: RegionGraph, maps: PixelMaps) -> RegionGraph:
         _, cell_width = self.plan.fine_grid(is_guided=maps.is_guided)
-        return dissolve_rims(graph, maps.features[0], cell_width)
+        return dissolve_rims(graph, _like_leaves(maps.features, graph.leaves), cell_width)
 
     def _build_graph(
-        self, maps: PixelMaps, stack: Stack, leaves: np.ndarray, objects: np.ndarray | None
+        self, maps: PixelMaps, leaves: Array, objects: np.ndarray | None, sample_step: int
     ) -> RegionGraph:
         """Return the graph of the regions `leaves`, with the settings that region merging needs."""
-        plan, features, sample_step = self.plan, maps.features[0], stack.sample_step
+        plan, features = self.plan, _like_leaves(maps.features, leaves)
         contours = maps.contours if plan.contour_weight > 0 else None
-        if np.count_nonzero(leaves != OUTSIDE) < stack.n_images * maps.small.n_inside:
+        if namespace(leaves).count_nonzero(leaves != OUTSIDE) < maps.small.n_inside:
             _check_features(math.nan, math.nan)  # Only a pixel with a NaN feature can lack a label.
         graph = build_region_graph(
             leaves,
@@ -96,13 +94,12 @@ class Clustering:
             sample_step=sample_step,
             extra_contours=None if contours is None else maps.extra_contours,
             merge_features=maps.merge_features,
-            parts=stack.find_parts(leaves),
         )
-        _check_features(graph.means.min(), graph.means.max())
+        _check_features(float(graph.means.min()), float(graph.means.max()))
         columns = Columns.from_groups(self.model.n_learned_features, maps.groups)
         graph.means[:, columns.position] *= plan.options.pos_scale_dist * plan.merge_pos_scale
         if maps.embedding is not None:
-            embedding = average_regions(leaves, graph.sizes, maps.embedding[0], sample_step, graph.parts)
+            embedding = average_regions(graph, _like_leaves(maps.embedding, leaves), sample_step)
             graph = graph._replace(embedding=maps.extra_weight * embedding)
             if maps.is_guided and self.model.inputs.is_flow:
                 graph = graph._replace(embeds_motion=True, n_motion_features=self.model.n_motion_features)
@@ -112,17 +109,13 @@ class Clustering:
         merging = {name: getattr(plan, name) for name in names}
         return graph._replace(columns=columns, settings=plan.pipeline, **merging)
 
-    def _find_labels(self, batch: Sequence[PixelMaps]) -> np.ndarray:
-        """Return the most likely fine superpixel of each pixel, (B, h, w); `OUTSIDE` beyond the mask."""
-        maps = batch[0]
-        if len(batch) > 1:
-            channels_last = torch.cat([each.features.movedim(1, -1) for each in batch])
-            maps = maps._replace(features=channels_last.movedim(-1, 1))
+    def _find_labels(self, maps: PixelMaps) -> Array:
+        """Return the most likely fine superpixel of each pixel, (..., h, w); `OUTSIDE` beyond the mask."""
         arguments = self._slic_arguments(maps)
         with self.stopwatch.stage("clustering", on_device=True):
             labels, inside = slic_labels(**arguments), arguments["mask"]
             labels = labels if inside is None else torch.where(inside, labels, OUTSIDE)
-            return labels.cpu().numpy()
+            return convert(labels if maps.small.is_batch else labels[0], maps.small.array)
 
     def _slic_arguments(self, maps: PixelMaps) -> dict[str, Any]:
         """Return the arguments of `slic` and `slic_labels`."""
@@ -142,6 +135,11 @@ class Clustering:
             "channel_weights": to_device(weights, features.device),
             "sample_step": self.model.sample_step,
         }
+
+
+def _like_leaves(features: Tensor, leaves: Array) -> Tensor:
+    """Return a view of features (B, C, h, w) with the axes of a label map, (..., h, w, C)."""
+    return features.movedim(1, -1).view(*leaves.shape, -1)
 
 
 def _check_features(low: float, high: float) -> None:

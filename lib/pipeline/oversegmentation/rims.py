@@ -4,12 +4,27 @@ A soft edge has colors of its own, which the clustering turns into a chain of th
 a region lie on the boundary map, so it would survive region merging.
 """
 
+import math
+
 import numpy as np
 from torch import Tensor
 
-from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.arrays import (
+    Array,
+    cast,
+    convert,
+    copy,
+    dot_rows,
+    fill_at,
+    full,
+    namespace,
+    nonzero,
+    sum_at,
+    take,
+)
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
+from lib.pipeline.regions.neighborhoods import Neighborhoods
 from lib.pipeline.regions.region_graph import RegionGraph, rebuild_graph
-from lib.runtime.device import to_device
 
 # These constants were chosen on BSDS500 val, and on training images of DAVIS 2016 and of other datasets.
 _MAX_WIDTH = 0.25  # as a fraction of the side of a grid cell; a square cell has a width of 0.5
@@ -29,7 +44,7 @@ def dissolve_rims(graph: RegionGraph, features: Tensor, cell_width: float) -> Re
     ----------
     graph : RegionGraph
         Graph of the fine regions.
-    features : Tensor, shape (C, H, W), float32
+    features : Tensor, shape (..., H, W, C), float32
         Features of the pixels, on any device.
     cell_width : float
         Side of a cell of the grid from which the clustering started, in pixels.
@@ -39,15 +54,14 @@ def dissolve_rims(graph: RegionGraph, features: Tensor, cell_width: float) -> Re
     RegionGraph
         Graph of the remaining regions.
     """
-    in_rim = np.append(find_rims(graph, cell_width), False).take(graph.leaves)
-    pixels = np.flatnonzero(in_rim)
-    values = features.flatten(1).T.index_select(0, to_device(pixels, features.device)).cpu().numpy()
-    leaves = graph.leaves.copy()
-    leaves.put(pixels, _grow_regions(graph, pixels, values))
+    pixels = nonzero(look_up(find_rims(graph, cell_width), graph.leaves, False))
+    values = convert(take(features.flatten(0, -2), convert(pixels, features)), pixels)
+    leaves = copy(graph.leaves)
+    leaves.ravel()[pixels] = _grow_regions(graph, pixels, values)
     return rebuild_graph(graph, leaves, settled=None, within=None, factor=1)
 
 
-def find_rims(graph: RegionGraph, cell_width: float) -> np.ndarray:
+def find_rims(graph: RegionGraph, cell_width: float) -> Array:
     """Return whether each region is thin and has features between those of its neighbors, (n_regions,).
 
     The color, the extra features and each further group are tested separately, so that a line in any is kept.
@@ -58,47 +72,46 @@ def find_rims(graph: RegionGraph, cell_width: float) -> np.ndarray:
     return is_rim
 
 
-def _measure_one_sidedness(graph: RegionGraph, means: np.ndarray) -> np.ndarray:
+def _measure_one_sidedness(graph: RegionGraph, means: Array) -> Array:
     """Return |mean step|^2 / mean |step|^2 over the steps of `means` along the boundary of each region.
 
     The result is 0 on a slope, 0.5 in a flat area next to an edge, and 1 for a line or a spot.
     """
-    n_regions = len(means)
-    own, other = np.hstack([graph.edges, graph.edges[::-1]])
-    weights = np.tile(graph.boundaries.lengths, 2) / graph.perimeters().take(own)
-    squared_mean, mean_square = np.zeros((2, n_regions))
-    for channel in means.T:
-        steps = channel.take(other) - channel.take(own)
-        squared_mean += np.bincount(own, weights * steps, n_regions) ** 2
-        mean_square += np.bincount(own, weights * steps**2, n_regions)
-    return squared_mean / (mean_square + 1e-6)
+    xp, (one, other), lengths = namespace(means), graph.edges, graph.boundaries.lengths
+    own, steps = graph.edges.ravel(), take(means, other) - take(means, one)
+    weights = xp.concatenate([lengths, lengths]) / graph.perimeters().take(own)
+    steps = xp.concatenate([steps, -steps])
+    mean = sum_at(own, weights[:, None] * steps, len(means))
+    return dot_rows(mean, mean) / (sum_at(own, weights * dot_rows(steps, steps), len(means)) + 1e-6)
 
 
-def _grow_regions(graph: RegionGraph, pixels: np.ndarray, values: np.ndarray) -> np.ndarray:
+def _grow_regions(graph: RegionGraph, pixels: Array, values: Array) -> Array:
     """Return the new region of each rim pixel, (n,), given their flat indices and their features (n, C)."""
-    rims, width = graph.leaves.take(pixels), graph.leaves.shape[1]
-    means = graph.means[:, : values.shape[1]].astype(np.float32)
-    regions, min_distances = rims.copy(), np.full(len(pixels), np.inf, np.float32)
+    xp, grid = namespace(pixels), Neighborhoods(graph.leaves.shape, like=pixels)
+    means = cast(graph.means[:, : values.shape[1]], "float32")
+    regions = rims = graph.leaves.take(pixels)
+    min_distances = full(len(pixels), math.inf, like=pixels)
 
     # The front holds the labels that the adjacent pixels have not been compared with yet.
-    front, stride = np.pad(graph.leaves, 1, constant_values=OUTSIDE).ravel(), width + 2
-    pixels = pixels + 2 * (pixels // width) + stride + 1  # in the padded map
-    front[pixels] = OUTSIDE
+    front, pixels = grid.pad(graph.leaves, OUTSIDE), grid.padded(pixels)
+    fill_at(front, pixels, OUTSIDE)
+    neighbors = pixels + convert(np.array([[-grid.stride], [grid.stride], [-1], [1]]), pixels)
     for _ in range(_N_ROUNDS):
-        before = regions.copy()
-        for step in (-stride, stride, -1, 1):
-            adjacent = front.take(pixels + step)
-            idx = np.flatnonzero((adjacent != OUTSIDE) & (adjacent != regions))
-            if graph.objects is not None:
-                idx = idx[graph.objects[adjacent[idx]] == graph.objects[rims[idx]]]
-            differences = means.take(adjacent.take(idx), axis=0) - values.take(idx, axis=0)
-            differences[:, graph.columns.position] = 0
-            distances = np.einsum("nc,nc->n", differences, differences)
-            is_nearer = distances < min_distances.take(idx)
-            moved = idx.compress(is_nearer)
-            regions[moved], min_distances[moved] = adjacent.take(moved), distances.compress(is_nearer)
-        if np.array_equal(regions, before):
+        adjacent = front.take(neighbors)
+        is_candidate = (adjacent != OUTSIDE) & (adjacent != regions)
+        if graph.objects is not None:
+            is_candidate &= graph.objects[adjacent] == graph.objects[rims]
+        pairs = nonzero(is_candidate)
+        if len(pairs) == 0:
             break
+        differences = take(means, adjacent.take(pairs)) - take(values, pairs % len(pixels))
+        differences[:, graph.columns.position] = 0
+        distances = full(adjacent.shape, math.inf, like=pixels)
+        distances.ravel()[pairs] = cast(dot_rows(differences, differences), "float64")
+        before = regions
+        for region, distance in zip(adjacent, distances, strict=True):
+            regions = xp.where(distance < min_distances, region, regions)
+            min_distances = xp.minimum(distance, min_distances)
         front[:] = OUTSIDE
-        front[pixels] = np.where(regions == before, OUTSIDE, regions)
+        front[pixels] = xp.where(regions == before, OUTSIDE, regions)
     return regions

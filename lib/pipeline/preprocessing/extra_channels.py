@@ -8,9 +8,10 @@ import numpy as np
 from torch import nn
 
 from lib.networks.inputs import InputScales, check_channel_count
+from lib.pipeline.arrays import as_array
 from lib.pipeline.preprocessing.false_color import collapse_gray, warn_if_color_mapped
 from lib.pipeline.preprocessing.flow import check_flow, check_flow_channels
-from lib.pipeline.preprocessing.image import Picture, as_array
+from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.masks import fill_invalid
 from lib.pipeline.preprocessing.resampling import fit_extra

@@ -8,8 +8,10 @@ import logging
 from dataclasses import dataclass
 
 import numpy as np
+from torch import Tensor
 
-from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Array, Neighbors, as_array, drop_leading_axes
+from lib.pipeline.arrays import Array, as_array, namespace
+from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Neighbors, drop_leading_axes
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.resampling import channels_last, fit_flow
 from lib.runtime.defaults import N_FLOW_CHANNELS
@@ -56,22 +58,27 @@ def check_flow(flow: Flow, shape: tuple[int, int]) -> np.ndarray:
     if sizes[0] != sizes[-1]:
         text = "The forward flow is %s, but the backward flow is %s; check that `flow` holds two directions"
         log_once(logger, "two sizes of flow", text, *map(size_text, sizes))
-    forward, backward = (None if each is None else fit_flow(each, shape) for each in given)
+    return join_directions(*(None if each is None else fit_flow(each, shape) for each in given))
+
+
+def join_directions(forward: Array | None, backward: Array | None) -> Array:
+    """Join two directions (..., 2) to (..., 4). One that is not given is the negative of the other one."""
     if forward is None:
         assert backward is not None
         forward = -backward
     backward = -forward if backward is None else backward
     # Copying whole channels is several times faster than concatenating pairs of numbers.
-    return np.stack([forward[..., 0], forward[..., 1], backward[..., 0], backward[..., 1]], axis=2)
+    return namespace(forward).stack([each[..., axis] for each in (forward, backward) for axis in (0, 1)], -1)
 
 
-def mark_unknown(flow: np.ndarray) -> np.ndarray:
-    """Return flow (H, W, 2 or 4) as float32, with NaN for Middlebury's marker of unknown vectors."""
+def mark_unknown(flow: Array) -> Array:
+    """Return flow (..., 2 or 4) as float32, with NaN for Middlebury's marker of unknown vectors."""
     with np.errstate(over="ignore"):
-        vectors = np.ma.filled(flow.astype(np.float32), np.nan).reshape(*flow.shape[:2], -1, 2)
-    is_known = np.abs(vectors) < _UNKNOWN
+        vectors = flow.float() if isinstance(flow, Tensor) else np.ma.filled(flow.astype(np.float32), np.nan)
+    vectors = vectors.reshape(*flow.shape[:-1], -1, 2)
+    is_known = abs(vectors) < _UNKNOWN
     if not is_known.all():
-        vectors[~is_known.all(axis=3)] = np.nan
+        vectors = namespace(vectors).where(is_known.all(-1)[..., None], vectors, np.nan)
     return vectors.reshape(flow.shape)
 
 

@@ -5,7 +5,8 @@ from dataclasses import replace
 import numpy as np
 from PIL import Image
 
-from lib.pipeline.preprocessing.image import Array, is_opaque, own_copy, to_channels_last
+from lib.pipeline.arrays import Array
+from lib.pipeline.preprocessing.image import is_opaque, own_copy, to_channels_last
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.overshoot import ROUNDING, check_overshoot, measure_overshoot
 from lib.pipeline.preprocessing.pil_images import pixels_of, turn_upright

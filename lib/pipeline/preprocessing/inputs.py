@@ -12,8 +12,9 @@ from functools import cached_property
 
 import numpy as np
 
+from lib.pipeline.arrays import Array, as_array
 from lib.pipeline.preprocessing.flow import Flow, FrameFlow
-from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Array, Focus, Picture, as_array, drop_leading_axes
+from lib.pipeline.preprocessing.image import NO_NEIGHBORS, Focus, Picture, drop_leading_axes
 from lib.pipeline.preprocessing.masks import fill_invalid
 from lib.pipeline.preprocessing.points import check_points
 from lib.pipeline.preprocessing.raw_image import RawImage

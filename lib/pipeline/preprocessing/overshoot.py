@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from lib.pipeline.arrays import Array, namespace
 from lib.runtime.errors import InputError
 
 ROUNDING = 1e-5  # Any filter may exceed [0, 1] by this much.
@@ -17,34 +18,39 @@ _SHARP_STEP = 0.25
 _MIN_AREA_EXCESS = 1 / 255  # Clipping less than one gray level removes no structure.
 
 
-def measure_overshoot(images: Any, valid: np.ndarray | None = None) -> list[Any]:
-    """Return the measures that `check_overshoot` takes, for an array or a tensor (..., H, W).
+def measure_overshoot(images: Array, valid: np.ndarray | None = None) -> list[Array]:
+    """Return the measures that `is_overshoot` takes, for each of the images (..., C, H, W), on their device.
 
-    Only the `valid` pixels (H, W) count. The measures of a tensor stay on its device.
+    Only the `valid` pixels (H, W) count.
     """
-    clipped = images.clip(0, 1)
+    xp, clipped, axes = namespace(images), images.clip(0, 1), (-3, -2, -1)
     excess = abs(images - clipped)
     is_beyond = excess > _MIN_AREA_EXCESS
     if valid is not None:
-        images, excess, is_beyond = images[..., valid], excess[..., valid], is_beyond & valid
+        images, excess, is_beyond = images[..., None, valid], excess[..., None, valid], is_beyond & valid
     small_squares = _erode(is_beyond)
     is_sharp = (abs(clipped[..., 1:] - clipped[..., :-1]) > _SHARP_STEP).any(-1).any(-1)
-    has_area = (small_squares & is_sharp[..., None, None]).any() | _erode(small_squares).any()
-    return [images.min(), images.max(), excess.mean(), has_area]
+    has_area = (small_squares & is_sharp[..., None, None]).any(axes) | _erode(small_squares).any(axes)
+    return [xp.amin(images, axes), xp.amax(images, axes), excess.mean(axes), has_area]
 
 
-def check_overshoot(measures: list[Any], name: str, advice: str) -> None:
-    """Raise an InputError unless the floats of an image lie in [0, 1], except for an overshoot.
+def is_overshoot(low: float, high: float, mean_excess: float, has_area: float) -> bool:
+    """Return True if the floats of an image lie in [0, 1], except for an overshoot.
 
     Bicubic resizing overshoots only in thin bands next to edges, and by a fraction of their contrast. A
     normalized or overexposed image exceeds the range by more, in more pixels, or in a whole area.
     """
-    low, high, mean_excess, has_area = map(float, measures)
-    if not math.isfinite(low + high):
-        raise InputError(f"{name} has NaN or infinite values; replace them, as in nan_to_num(0.5, 1, 0)")
     excess, contrast = max(-low, high - 1), min(high, 1) - max(low, 0)
     is_strong = excess > _MAX_OVERSHOOT * contrast or mean_excess > _MAX_MEAN_OVERSHOOT * contrast
-    if has_area or (is_strong and excess > ROUNDING):
+    return math.isfinite(low + high) and not (has_area or (is_strong and excess > ROUNDING))
+
+
+def check_overshoot(measures: list[Any], name: str, advice: str) -> None:
+    """Raise an InputError unless the measures of an image pass `is_overshoot`."""
+    low, high, *others = map(float, measures)
+    if not math.isfinite(low + high):
+        raise InputError(f"{name} has NaN or infinite values; replace them, as in nan_to_num(0.5, 1, 0)")
+    if not is_overshoot(low, high, *others):
         raise InputError(f"{name} must have floats in [0, 1], got {low:.4g} to {high:.4g}; {advice}")
 
 

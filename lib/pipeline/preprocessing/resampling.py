@@ -1,12 +1,15 @@
 """Resize extra channels, optical flow and label maps. Missing values (NaN) never spread to measured ones."""
 
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from PIL import Image
+from torch import Tensor
 
+from lib.pipeline.arrays import Array, convert, namespace
 from lib.pipeline.preprocessing.holes import mask_holes
 from lib.runtime.errors import InputError, size_text
 
@@ -35,17 +38,41 @@ def resize_measured(
     return np.stack(channels, axis=-1)
 
 
-def average_blocks(values: np.ndarray, factor: int) -> np.ndarray:
-    """Average the finite values (H, W, C) in blocks of `factor` x `factor` pixels; NaN if there are none."""
+def average_blocks(values: Array, factor: int) -> Array:
+    """Average the finite values (..., H, W, C) in blocks of `factor` x `factor`; NaN if there are none."""
     if factor == 1:
         return values
+    if isinstance(values, Tensor) or (values.dtype == np.float32 and values.shape[-1] > 3):  # such as flow
+        return _as_planes(partial(_pool_blocks, factor=factor), values)
+    if values.ndim == 4:
+        return np.stack([average_blocks(each, factor) for each in values])
     if values.dtype == np.uint8 and values.shape[2] == 3:  # Pillow takes RGB in one pass.
         return np.array(Image.fromarray(values).reduce(factor))
-    if values.dtype == np.float32 and values.shape[2] > 3 and np.isfinite(values).all():  # such as flow
-        # With the batch axis first, PyTorch recognizes channels-last memory, and is four times as fast.
-        batch = torch.from_numpy(np.require(values, requirements=["C", "W"]))[None].movedim(-1, 1)
-        return F.avg_pool2d(batch, factor, ceil_mode=True)[0].movedim(0, -1).numpy()
     return resize_measured(values, lambda channel: np.asarray(Image.fromarray(channel).reduce(factor)))
+
+
+def _pool_blocks(maps: Tensor, factor: int) -> Tensor:
+    """Run `average_blocks` on a tensor (B, C, H, W)."""
+    pool = partial(F.avg_pool2d, kernel_size=factor, ceil_mode=True)
+    if maps.dtype == torch.uint8:  # This rounds like Pillow if the factor is a power of 2.
+        return pool(maps.float()).add_(0.5).to(torch.uint8)
+    means = pool(maps)
+    if means.sum().isfinite():
+        return means
+    is_measured = maps.isfinite()
+    return pool(maps.where(is_measured, 0)) / pool(is_measured.to(maps.dtype))
+
+
+def _as_planes(function: Callable[[Tensor], Tensor], values: Array) -> Array:
+    """Apply a function of batches (B, C, H, W) to maps (H, W, C) or (B, H, W, C), and keep their type."""
+    maps = (
+        values
+        if isinstance(values, Tensor)
+        else torch.from_numpy(np.require(values, requirements=["C", "W"]))
+    )
+    # With the batch axis first, PyTorch recognizes channels-last memory, and is four times as fast.
+    result = function((maps if maps.ndim == 4 else maps[None]).movedim(-1, 1)).movedim(1, -1)
+    return convert(result if maps.ndim == 4 else result[0], values)
 
 
 def downsample_mask(mask: np.ndarray, factor: int) -> np.ndarray:
@@ -53,27 +80,26 @@ def downsample_mask(mask: np.ndarray, factor: int) -> np.ndarray:
     return average_blocks(mask[..., None].astype(np.float32), factor)[..., 0] > 0
 
 
-def upsample_cells(cells: np.ndarray, factor: int, shape: tuple[int, ...]) -> np.ndarray:
-    """Interpolate float32 values (h, w, C) of `average_blocks` bilinearly at all pixels, (H, W, C)."""
+def upsample_cells(cells: Array, factor: int, shape: tuple[int, ...]) -> Array:
+    """Interpolate float32 values (..., h, w, C) of `average_blocks` bilinearly at all pixels (H, W)."""
     if factor == 1:
         return cells
-    batch = torch.from_numpy(np.ascontiguousarray(cells)).movedim(-1, 0)[None]
-    pixels = F.interpolate(batch, scale_factor=factor, mode="bilinear")
-    return pixels[0, :, : shape[0], : shape[1]].movedim(0, -1).numpy()
+    pixels = _as_planes(partial(F.interpolate, scale_factor=factor, mode="bilinear"), cells)
+    return pixels[..., : shape[0], : shape[1], :]
 
 
-def fill_holes(values: np.ndarray) -> np.ndarray:
-    """Fill the values (H, W, C) that are not finite from an image pyramid; 0 if a channel has none.
+def fill_holes(values: Array) -> Array:
+    """Fill the values (..., H, W, C) that are not finite from an image pyramid; 0 if a channel has none.
 
     Unlike the nearest measured value, this creates no edges within a hole.
     """
-    is_measured = np.isfinite(values)
+    xp, shape = namespace(values), values.shape[-3:-1]
+    is_measured = xp.isfinite(values)
     if is_measured.all():
         return values
-    if values[..., 0].size == 1:
-        return np.where(is_measured, values, 0)
-    coarser = fill_holes(average_blocks(values, 2))
-    return np.where(is_measured, values, upsample_cells(coarser, 2, values.shape))
+    if shape == (1, 1):
+        return xp.where(is_measured, values, 0)
+    return xp.where(is_measured, values, upsample_cells(fill_holes(average_blocks(values, 2)), 2, shape))
 
 
 def middle_of_blocks(labels: np.ndarray, factor: int) -> np.ndarray:
@@ -154,12 +180,18 @@ def fit_flow(flow: np.ndarray, shape: tuple[int, int], *, name: str = "`flow`") 
     Flow that is padded to a multiple of 8 is cropped in the center. Flow of another size is resized. Raises
     an InputError, which uses `name`, if it has another aspect ratio.
     """
-    padded = tuple(side + -side % _FLOW_STRIDE for side in shape)
-    if flow.shape[:2] == padded:
-        top, left = np.subtract(padded, shape) // 2
-        flow = flow[top : top + shape[0], left : left + shape[1]]
+    flow = crop_padding(flow, shape)
     _check_alignment(flow, shape, name)
     return resize_flow(flow, shape)
+
+
+def crop_padding(flow: Array, shape: tuple[int, int]) -> Array:
+    """Return the center of flow (..., h, w, C) if its frames (H, W) were padded to a multiple of 8."""
+    padded = tuple(side + -side % _FLOW_STRIDE for side in shape)
+    if flow.shape[-3:-1] != padded:
+        return flow
+    top, left = np.subtract(padded, shape) // 2
+    return flow[..., top : top + shape[0], left : left + shape[1], :]
 
 
 def resize_flow(flow: np.ndarray, shape: tuple[int, int]) -> np.ndarray:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from lib.pipeline.arrays import Array, cast
 from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
@@ -119,9 +120,9 @@ def show_image(image: RawImage, value_range: ValueRange | None = None) -> np.nda
     return scale_image(image, value_range=value_range)
 
 
-def to_uint8(image_rgb: np.ndarray) -> np.ndarray:
+def to_uint8(image_rgb: Array) -> Array:
     """Return a result of `scale_image` as uint8."""
-    return image_rgb if image_rgb.dtype == np.uint8 else np.rint(255 * image_rgb).astype(np.uint8)
+    return image_rgb if image_rgb.itemsize == 1 else cast((255 * image_rgb).round(), "uint8")
 
 
 def check_value_range(value_range: ValueRange | None) -> None:

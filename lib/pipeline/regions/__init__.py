@@ -1,1 +1,1 @@
-"""Operations on label maps and region graphs, on the CPU."""
+"""Operations on label maps and region graphs. Those that take an `Array` also run on a GPU."""

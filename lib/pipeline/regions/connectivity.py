@@ -3,7 +3,23 @@
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from skimage.measure import label
+from torch import Tensor
+
+from lib.pipeline.arrays import (
+    Array,
+    arange,
+    as_labels,
+    cast,
+    full,
+    min_at,
+    namespace,
+    nonzero,
+    repeat,
+    sum_at,
+    take,
+)
 
 OUTSIDE = -1  # label of pixels that belong to no superpixel
 _STRIP_PIXELS = 2**24  # `find_components` processes this many pixels at a time
@@ -47,10 +63,10 @@ def fill_from_neighbors(
 
 def find_fragments(sizes: np.ndarray, labels: np.ndarray) -> np.ndarray:
     """Return True for all components but the largest one of each label, given their sizes and labels."""
+    ranks = np.argsort(np.argsort(sizes, kind="stable"))  # Among equal components, the last one is kept.
     largest = np.zeros(labels.max() + 1, np.int64)
-    smallest_first = np.argsort(sizes)  # with repeated indices, the last assignment wins
-    largest[labels[smallest_first]] = smallest_first
-    return largest[labels] != np.arange(len(sizes))
+    np.maximum.at(largest, labels, ranks)
+    return ranks < largest[labels]
 
 
 def label_of_regions(regions: np.ndarray, labels: np.ndarray) -> np.ndarray:
@@ -63,16 +79,44 @@ def label_of_regions(regions: np.ndarray, labels: np.ndarray) -> np.ndarray:
 class Components(NamedTuple):
     """The 4-connected components of a label map; see `find_components`."""
 
-    leaves: np.ndarray  # (H, W), int32: component of each pixel, numbered by first pixel; -1 is preserved
-    sizes: np.ndarray  # (n,), float64, pixels
-    labels: np.ndarray  # (n,): label of each component in the map
+    leaves: Array  # (..., H, W): component of each pixel, numbered by first pixel; -1 is preserved
+    sizes: Array  # (n,), float64, pixels
+    labels: Array  # (n,): label of each component in the map
 
 
-def find_components(labels: np.ndarray) -> Components:
-    """Find the 4-connected components of a label map (H, W), integer, in which -1 marks unlabeled pixels.
+def find_components(labels: Array) -> Components:
+    """Find the 4-connected components of label maps (H, W) or (B, H, W), where -1 marks unlabeled pixels."""
+    if isinstance(labels, Tensor):
+        return _join_runs(labels)
+    if labels.ndim == 2:
+        return _label_strips(labels)
+    stacked = np.pad(labels, ((0, 0), (0, 1), (0, 0)), constant_values=OUTSIDE)  # A row separates the images.
+    components = _label_strips(stacked.reshape(-1, labels.shape[2]))
+    return components._replace(leaves=components.leaves.reshape(stacked.shape)[:, :-1].copy())
 
-    The map is processed in strips of rows, because `label` needs several times the memory of its result.
-    """
+
+def _join_runs(labels: Tensor) -> Components:
+    """Find the components of a tensor, by joining the runs of equal labels in adjacent rows."""
+    is_start, is_link = full(labels.shape, True, like=labels), full(labels.shape, False, like=labels)
+    is_start[..., 1:] = labels[..., 1:] != labels[..., :-1]
+    is_link[..., 1:, :] = labels[..., 1:, :] == labels[..., :-1, :]
+    is_link[..., 1:, :] &= is_start[..., 1:, :] | is_start[..., :-1, :]  # One link joins two runs.
+    starts, run = nonzero(is_start), is_start.ravel().cumsum(0) - 1
+    lower = nonzero(is_link & (labels != OUTSIDE))
+    links, root = run.take(torch.stack([lower - labels.shape[-1], lower])), arange(len(starts), like=labels)
+    while links.shape[1] > 0:  # Each root attaches to its lowest neighbor, so the first run stays a root.
+        root = find_roots(min_at(root, links.amax(0), links.amin(0)))
+        links = root.take(links)
+        links = take(links, nonzero(links[0] != links[1]), axis=1)
+    names = labels.take(starts)
+    is_root = (root == arange(len(root), like=root)) & (names != OUTSIDE)
+    number, names = (is_root.cumsum(0) - 1).take(root).where(names != OUTSIDE, OUTSIDE), names[is_root]
+    sizes = sum_at(number - OUTSIDE, _count_lengths(starts, len(run)), len(names) + 1)[1:]
+    return Components(number.take(run).view(labels.shape), sizes, names)
+
+
+def _label_strips(labels: np.ndarray) -> Components:
+    """Find the components of an array (H, W) in strips, because `label` needs several times their memory."""
     leaves = np.empty(labels.shape, np.int32)
     n_rows = max(1, _STRIP_PIXELS // labels.shape[1])
     sizes, names = np.empty(0), np.empty(0, labels.dtype)
@@ -103,30 +147,55 @@ def find_components(labels: np.ndarray) -> Components:
     return Components(leaves, np.bincount(number, sizes), names[first])
 
 
-def number_by_first(labels: np.ndarray, order: np.ndarray | None = None) -> np.ndarray:
+def find_roots(parent: Array) -> Array:
+    """Return the root of each node of a forest, given the parent of each node. A root is its own parent."""
+    while True:
+        parent = parent.take(parent.take(parent.take(parent)))  # Long jumps let the host wait less often.
+        grandparent = parent.take(parent)
+        if (grandparent == parent).all():
+            return parent
+        parent = grandparent
+
+
+def look_up(table: Array, labels: Array, outside: int = OUTSIDE) -> Array:
+    """Return `table[labels]`, with the value `outside` where the label is `OUTSIDE`."""
+    xp = namespace(table)
+    return xp.concatenate([table, xp.full((1,), outside, dtype=table.dtype, device=table.device)])[labels]
+
+
+def number_by_first(labels: Array, order: Array | None = None) -> Array:
     """Relabel a map sequentially from 0, in raster order of first occurrence. `OUTSIDE` is preserved.
 
-    `order` is the result of `order_by_first`, if it has already been computed. The result is int32.
+    `order` is the result of `order_by_first`, if it has already been computed.
     """
-    order = order_by_first(labels) if order is None else order
-    number = np.full(labels.max(initial=OUTSIDE) + 2, OUTSIDE, np.int32)  # the last entry is for `OUTSIDE`
-    number[order] = np.arange(len(order))
-    flat = labels.ravel()
-    starts = _find_runs(flat)  # Looking up each run is faster than looking up each pixel.
-    return number.take(flat.take(starts)).repeat(np.diff(starts, append=flat.size)).reshape(labels.shape)
+    order, flat = order_by_first(labels) if order is None else order, labels.ravel()
+    starts = find_runs(flat)  # Looking up each run is faster than looking up each pixel.
+    number = full(_count_labels(flat), OUTSIDE, like=labels)
+    number[order] = arange(len(order), like=order)
+    numbers = as_labels(look_up(number, cast(flat.take(starts), "int64")))
+    return repeat(numbers, _count_lengths(starts, len(flat)), len(flat)).reshape(labels.shape)
 
 
-def order_by_first(labels: np.ndarray) -> np.ndarray:
+def order_by_first(labels: Array) -> Array:
     """Return the distinct labels in raster order of first occurrence, without `OUTSIDE`."""
     flat = labels.ravel()
-    starts = _find_runs(flat)[::-1]
-    first = np.full(flat.max(initial=OUTSIDE) + 2, flat.size)  # the last entry is for `OUTSIDE`
-    first[flat[starts]] = starts  # with repeated indices, the last assignment wins
-    return np.argsort(first[:-1])[: np.count_nonzero(first[:-1] < flat.size)]
+    starts, first = find_runs(flat), full(_count_labels(flat) + 1, len(flat), like=labels)
+    first = min_at(first, cast(flat.take(starts), "int64") - OUTSIDE, starts)[1:]
+    return first.argsort()[: int((first < len(flat)).sum())]
 
 
-def _find_runs(values: np.ndarray) -> np.ndarray:
-    """Return the index at which each run of equal values starts."""
-    is_start = np.ones(len(values), bool)
-    np.not_equal(values[1:], values[:-1], out=is_start[1:])
-    return np.flatnonzero(is_start)
+def find_runs(values: Array) -> Array:
+    """Return the index at which each run of equal values (n,) starts."""
+    is_start = full(len(values), True, like=values)
+    is_start[1:] = values[1:] != values[:-1]
+    return nonzero(is_start)
+
+
+def _count_lengths(starts: Array, total: int) -> Array:
+    """Return the length of each run, given their starts and their total length."""
+    return namespace(starts).diff(starts, append=full(1, total, like=starts))
+
+
+def _count_labels(labels: Array) -> int:
+    """Return the largest label plus 1, for a map that may be empty."""
+    return int(labels.max()) + 1 if len(labels) else 0

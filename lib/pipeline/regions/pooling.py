@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.pipeline.preprocessing.image import Array
+from lib.pipeline.arrays import Array
 from lib.pipeline.regions.layouts import check_channels_first
 from lib.runtime.device import describe_argument
 from lib.runtime.errors import InputError

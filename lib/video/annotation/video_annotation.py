@@ -15,7 +15,7 @@ from lib.files.videos import Video, select_frames
 from lib.interactive import prepare_clicks
 from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
 from lib.optflow.settings import FrameGap
-from lib.pipeline.preprocessing.image import Array, as_array
+from lib.pipeline.arrays import Array, as_array
 from lib.pipeline.preprocessing.points import check_points
 from lib.runtime.defaults import DEFAULT_FRAME_STEP
 from lib.runtime.errors import InputError, count_text

@@ -14,7 +14,8 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from lib.datasets.backgrounds import find_border_label
-from lib.pipeline.preprocessing.image import Array, Picture, as_array, drop_leading_axes
+from lib.pipeline.arrays import Array, as_array
+from lib.pipeline.preprocessing.image import Picture, drop_leading_axes
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError

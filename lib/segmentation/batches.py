@@ -1,0 +1,136 @@
+"""Segment a batch in chunks. A large batch stays on its GPU, and any other is merged as arrays."""
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from lib.pipeline.arrays import as_array, cast, sum_at
+from lib.pipeline.encoding.encoder import PixelMaps
+from lib.pipeline.merging.hierarchy import build_hierarchy, merges_batches
+from lib.pipeline.plan import Request
+from lib.pipeline.preprocessing.batches import Batch, group_pictures, select_images, stack_pictures
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.preprocessing.scaling import ValueRange
+from lib.runtime.device import count_free_bytes, is_discrete_gpu
+from lib.runtime.errors import is_out_of_memory
+from lib.segmentation.preparation import prepare_batch
+from lib.segmentation.stages import Stages, to_superpixels
+
+_CHUNK_PIXELS = 2**19  # of the images that run at once on arrays; more would be no faster
+
+# The graph stages launch thousands of operations, whatever the size of a batch. Tensors therefore pay only
+# from this many pixels on, counted after downsampling.
+_MIN_DEVICE_PIXELS = 10**6
+_MAX_DEVICE_PIXELS = 2**24  # keeps every tensor of a chunk below the 2 ** 31 entries that some kernels allow
+
+# Peak memory of a chunk on a GPU: per pixel of the images, per pixel after downsampling, and more for a head.
+_IMAGE_BYTES, _DOWNSAMPLED_BYTES, _HEAD_BYTES = 150, 1500, 4000
+
+
+def count_on_device(stages: Stages, n_images: int, shape: tuple[int, int], request: Request) -> int:
+    """Return how many plain images (H, W) of a batch run at once as tensors; 0 if the batch needs arrays."""
+    device, needs_arrays = (
+        stages.encoder.device,
+        stages.merge_cost is not None or request.with_soft_assignment,
+    )
+    if needs_arrays or n_images == 1 or not (is_discrete_gpu(device) and stages.encoder.takes_batches):
+        return 0
+    plan = stages.planner(Picture(np.empty((*shape, 0))), request)
+    n_pixels = plan.area.n_pixels
+    if not (merges_batches(plan) and plan.doubles_labels) or n_images * n_pixels < _MIN_DEVICE_PIXELS:
+        return 0
+    n_bytes = math.prod(shape) * _IMAGE_BYTES + n_pixels * (_DOWNSAMPLED_BYTES + plan.with_head * _HEAD_BYTES)
+    return max(1, min(count_free_bytes(device) // n_bytes, _MAX_DEVICE_PIXELS // n_pixels))
+
+
+def segment_chunks(
+    stages: Stages, batch: Batch, request: Request, value_range: ValueRange | None, *, only_labels: bool
+) -> Iterator[list[Any]]:
+    """Yield the results of `segment_pictures` for each chunk. If memory runs out, the chunk is halved."""
+    n_images, _, *shape = batch["image"].shape
+    is_plain = batch.keys() <= {"image", "extra", "flow", "neighbors"}
+    n_on_device = count_on_device(stages, n_images, tuple(shape), request) if is_plain else 0
+    start, size = 0, n_on_device or max(1, _CHUNK_PIXELS // max(1, math.prod(shape)))
+    while start < n_images:
+        size = math.ceil(
+            (n_images - start) / math.ceil((n_images - start) / size)
+        )  # for chunks of equal size
+        try:
+            chunk = select_images(batch, slice(start, start + size))
+            results = _segment_chunk(stages, chunk, request, value_range, n_on_device > 0, only_labels)
+        except (RuntimeError, MemoryError) as error:
+            if size == 1 or not is_out_of_memory(error):
+                raise
+            size //= 2
+        else:
+            start += size
+            yield results
+
+
+def _segment_chunk(
+    stages: Stages,
+    chunk: Batch,
+    request: Request,
+    value_range: ValueRange | None,
+    on_device: bool,
+    only_labels: bool,
+) -> list[Any]:
+    encoder, features = stages.encoder, chunk.pop("pixel_features", None)
+    with encoder.stopwatch.stage("conversion", on_device=True):
+        pictures = prepare_batch(
+            encoder.model, encoder.scales, chunk, value_range, encoder.device, keeps_tensors=on_device
+        )
+    if features is None:
+        return segment_pictures(stages, pictures, request, on_device=on_device, only_labels=only_labels)
+    images = zip(pictures, features, strict=True)
+    results = [
+        stages.segment(picture, request, None if given is None else given[None]) for picture, given in images
+    ]
+    return [each.labels for each in results] if only_labels else results
+
+
+def segment_pictures(
+    stages: Stages,
+    pictures: Sequence[Picture],
+    request: Request,
+    *,
+    on_device: bool,
+    only_labels: bool = False,
+) -> list[Any]:
+    """Return the `Superpixels` of each prepared image, or only its labels, which stay on their device."""
+    results: dict[int, Any] = {}
+    for members in group_pictures(pictures):
+        group = [pictures[idx] for idx in members]
+        if stages.encoder.takes_batches and group[0].is_plain and (on_device or len(group) > 1):
+            plan, parts = stages.describe(
+                stack_pictures(group, stages.encoder.device if on_device else None), request
+            )
+            for indices, described in parts:
+                found = _finish_batch(stages, stages.encoder(described, plan), only_labels)
+                results |= zip([members[idx] for idx in indices], found, strict=True)
+        else:
+            found = [stages.segment(picture, request) for picture in group]
+            results |= zip(members, [each.labels for each in found] if only_labels else found, strict=True)
+    return [results[idx] for idx in range(len(pictures))]
+
+
+def _finish_batch(stages: Stages, maps: PixelMaps, only_labels: bool) -> list[Any]:
+    """Run the stages that follow the networks, once for all images if possible."""
+    plan, graph = maps.plan, None
+    if merges_batches(plan) and stages.merge_cost is None:  # A function of the user expects a single image.
+        graph = stages.oversegment(maps, plan)
+    # An image with too few regions has to be split further, which only works for a single one.
+    if graph is None or sum_at(graph.parts, None, len(maps.features)).min() <= plan.n_spixels:
+        found = [stages.finish(image) for image in maps.split()]
+        return [each.labels for each in found] if only_labels else found
+    with stages.encoder.stopwatch.stage("merging", on_device=True):
+        labels, hierarchy = build_hierarchy(maps, graph, plan.n_spixels)
+    if only_labels:
+        return list(labels)
+    images = maps.split()
+    results = map(
+        to_superpixels, images, as_array(cast(labels, "int32")), hierarchy.split(images), strict=True
+    )
+    return list(map(stages.complete, results, images, strict=True))

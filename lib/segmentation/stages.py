@@ -1,0 +1,131 @@
+"""Run the stages of the pipeline on a prepared image, and assemble its `Superpixels`."""
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from lib.networks.layers import append_features, upsample_cropped
+from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps
+from lib.pipeline.merging.hierarchy import Hierarchy, build_hierarchy
+from lib.pipeline.merging.merge_cost import MergeCost
+from lib.pipeline.oversegmentation.clustering import Clustering
+from lib.pipeline.plan import Plan, Planner, Request
+from lib.pipeline.preprocessing.image import Picture
+from lib.pipeline.regions.region_graph import RegionGraph, sum_regions
+from lib.runtime.errors import InputError
+from lib.superpixels import Superpixels, paste_window
+
+
+class Stages(NamedTuple):
+    """The objects that plan, encode, oversegment and merge the images of one call of a `Segmenter`."""
+
+    planner: Planner
+    encoder: Encoder
+    clustering: Callable[[Plan], Clustering]
+    merge_cost: MergeCost | None
+    heap_anchors: list[np.ndarray]  # belong to the segmenter, and keep memory for its next image
+
+    def segment(self, picture: Picture, request: Request, given: Tensor | None = None) -> Superpixels:
+        """Run all stages on a single image. Its pixel features may be `given`."""
+        return self.finish(self.encode(picture, request, given), given)
+
+    def describe(
+        self, picture: Picture, request: Request, given: Tensor | None = None
+    ) -> tuple[Plan, list[tuple[list[int], Described]]]:
+        """Plan an image or a batch, and return the groups in which it passes through the networks."""
+        # Given features are never downsampled more than the model needs.
+        max_factor = math.inf if given is None else self.encoder.model.pipeline.downsampling
+        plan = self.planner(picture, request, max_factor=max_factor)
+        for name, known in (("within", picture.within), ("focus", picture.focus), ("focus", picture.points)):
+            if known is not None and not plan.is_merged:
+                raise InputError("needs merges: connected superpixels, a fine factor above 1", parameter=name)
+        self.heap_anchors[:] = [
+            self.encoder.reserve_memory(len(picture.array) if picture.is_batch else 1, plan)
+        ]
+        return plan, self.encoder.describe(picture, plan)
+
+    def encode(self, picture: Picture, request: Request, given: Tensor | None = None) -> PixelMaps:
+        """Run the networks on a single image."""
+        plan, ((_, described),) = self.describe(picture, request, given)
+        return self.encoder(described, plan, given)
+
+    def finish(self, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
+        """Run the stages that follow the networks on a single image."""
+        plan = maps.plan
+        if plan.is_merged:
+            superpixels = self.merge(maps, self.oversegment(maps, plan), plan.n_spixels)
+        else:
+            superpixels = self.cluster(maps, plan)
+        return self.complete(superpixels, maps, given)
+
+    def oversegment(self, maps: PixelMaps, plan: Plan) -> RegionGraph:
+        """Return the graph of the fine regions, with the focus on each. Only a single image may have one."""
+        graph, picture = self.clustering(plan).region_graph(maps), maps.small
+        focus = picture.focus
+        if picture.points is not None:
+            from lib.interactive.focus import select_focus  # SciPy's graph algorithms take time to load.
+
+            with self.encoder.stopwatch.stage("regions"):
+                focus = select_focus(graph, picture)
+        if focus is None:
+            return graph
+        return graph._replace(focus=sum_regions(graph.leaves, focus, len(graph.sizes)) / graph.sizes)
+
+    def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> Superpixels:
+        """Merge the fine regions of a single image."""
+        with self.encoder.stopwatch.stage("merging"):
+            return to_superpixels(maps, *build_hierarchy(maps, graph, n_spixels, self.merge_cost))
+
+    def cluster(self, maps: PixelMaps, plan: Plan) -> Superpixels:
+        """Return the clusters of a single image as superpixels without a hierarchy."""
+        return Superpixels(self.clustering(plan).labels(maps), maps.picture.original_rgb, plan.n_cells)
+
+    def complete(self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
+        """Add what was requested besides the labels, and restore the size of the whole image."""
+        if maps.plan.request.with_features:
+            superpixels = self.add_features(superpixels, maps)
+        if maps.plan.request.with_soft_assignment:
+            superpixels = self._add_soft_assignment(superpixels, maps, given)
+        return paste_window(superpixels, maps.plan.window, maps.whole)
+
+    def add_features(self, superpixels: Superpixels, maps: PixelMaps) -> Superpixels:
+        """Return the superpixels of an encoded image with their `pixel_features`."""
+        height, width = maps.picture.shape
+        learned = self.encoder.learned_features(maps)
+        learned = learned.repeat(maps.factor, axis=1).repeat(maps.factor, axis=2)[:, :height, :width]
+        return replace(
+            superpixels, pixel_features=learned, n_base_features=self.encoder.model.n_learned_features
+        )
+
+    def _add_soft_assignment(
+        self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None
+    ) -> Superpixels:
+        """Cluster the pixels at full resolution, into as many fine superpixels as the labels come from."""
+        plan = maps.plan
+        if plan.factor > 1:
+            n_fine = plan.n_guided_fine if maps.is_guided else plan.n_fine
+            plan = self.planner(maps.whole, plan.request, encoded=plan._replace(factor=1))
+            plan = plan._replace(n_fine=n_fine, n_guided_fine=n_fine, with_head=False, with_contours=False)
+            ((_, described),) = self.encoder.describe(maps.whole, plan)
+            coarse, maps = maps, self.encoder(described, plan, given)
+            if "head" in coarse.groups and given is None:  # Its encoder does not run a second time.
+                embedding = coarse.features[:, coarse.groups["head"]]
+                embedding = upsample_cropped(embedding, maps.features, coarse.factor)
+                maps = maps._replace(features=append_features(maps.features, embedding))
+        return replace(superpixels, soft_assignment=self.clustering(plan).soft_assignment(maps))
+
+
+def to_superpixels(maps: PixelMaps, labels: np.ndarray, hierarchy: Hierarchy) -> Superpixels:
+    """Return the result for a level of the hierarchy of an image."""
+    return Superpixels(
+        labels,
+        maps.picture.original_rgb,
+        hierarchy.n_clustered,
+        hierarchy=hierarchy,
+        reduced_by=maps.factor,
+        within=maps.picture.within,
+    )
