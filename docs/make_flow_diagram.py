@@ -20,6 +20,7 @@ from lib.networks.fusion import N_FLOW_DESCRIPTORS, N_WARPING_DESCRIPTORS, Fusio
 from lib.outputs.drawing import draw_boundaries, draw_flow
 from lib.pipeline.encoding.motion import describe_flow
 from lib.pipeline.encoding.warping import warping_errors
+from lib.pipeline.preprocessing.batches import stack_pictures
 from model import FusionSSNModel
 from ssn_superpixels import Segmenter
 
@@ -49,15 +50,16 @@ def compute_panels(segmenter: Segmenter) -> dict[str, np.ndarray]:
     previous, frame, following = (read_image(REPO_ROOT / f"demo/clip/0000{idx}.jpg") for idx in range(3))
     maps = segmenter.encode(segmenter.prepare(frame, neighbors=(previous, following)), N_SPIXELS)
     regions = segmenter.merge(maps, segmenter.oversegment(maps, N_SPIXELS), N_SPIXELS)
-    motion = describe_flow(maps.small.flow)
+    batch = stack_pictures([maps.small], segmenter.device)
+    motion = describe_flow(batch.flow)
     height, width = maps.small.shape
     return {
         "previous": previous,
         "frame": frame,
         "following": following,
         "flow": draw_flow(maps.small.flow)[:height, :width],
-        "motion": draw_heat_map(motion.speeds[..., 0]),
-        "errors": draw_heat_map(warping_errors(maps.small, motion)[..., CAMERA_ERROR]),
+        "motion": draw_heat_map(motion.speeds[0, ..., 0].numpy()),
+        "errors": draw_heat_map(warping_errors(batch, motion)[0, ..., CAMERA_ERROR].numpy()),
         "embedding": draw_embedding(maps.embedding[0].movedim(0, -1).numpy()),
         "boundaries": draw_heat_map(maps.predicted_boundaries),
         "superpixels": draw_boundaries(frame, regions.labels, width=3),

@@ -8,6 +8,7 @@ from functools import cache
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 from scipy.ndimage import gaussian_filter
 from skimage import data
@@ -117,7 +118,7 @@ def test_parallax_gives_the_rgb_result_without_training():
     frame, *_ = read_clip()
     speeds = gaussian_filter(np.random.default_rng(0).normal(size=frame.shape[:2]), 15)
     flow = np.dstack([8 * speeds / speeds.std(), 0 * speeds]).astype(np.float32)
-    assert describe_flow(np.dstack([flow, -flow])).reliability == 0
+    assert describe_flow(torch.from_numpy(np.dstack([flow, -flow]))[None]).reliability == 0
     np.testing.assert_array_equal(load("fast")(frame, 50, flow=flow).labels, load("fast")(frame, 50).labels)
 
 

@@ -79,7 +79,7 @@ def test_each_pixel_of_a_batch_can_be_a_superpixel():
 
 @pytest.mark.slow
 def test_only_the_results_grow_with_the_batch(monkeypatch):
-    monkeypatch.setattr("lib.segmenter._CHUNK_PIXELS", 4 * 32 * 32)
+    monkeypatch.setattr("lib.segmentation.batches._CHUNK_PIXELS", 4 * 32 * 32)
     segmenter, peaks = load(), []
     for n_images in (8, 40):
         images = make_batch(32, 32)[:1].expand(n_images, -1, -1, -1)

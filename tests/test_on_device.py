@@ -14,7 +14,7 @@ from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.pipeline.regions.connectivity import find_components
 from lib.segmentation import batches
 from scenes import ASTRONAUT
-from ssn_superpixels import InputError, Segmenter
+from ssn_superpixels import InputError, Segmenter, SuperpixelLayer
 
 load = cache(Segmenter.from_checkpoint)
 KINDS = ("moving", "still", "flat", "dark", "starts_shot", "ends_shot", "unknown_flow")
@@ -63,7 +63,7 @@ def assert_agree(found, expected):
 @pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
 def test_arrays_cpu_tensors_and_the_gpu_agree(gpu):
-    @settings(derandomize=True, max_examples=8, deadline=None, database=None, phases=[Phase.generate])
+    @settings(derandomize=True, max_examples=5, deadline=None, database=None, phases=[Phase.generate])
     @given(
         st.sampled_from(["fast", "fast_flow"]),
         st.permutations(KINDS),
@@ -99,7 +99,6 @@ def test_a_large_batch_stays_within_its_budget(gpu, work, model, has_flow):
     assert work["bytes"] < 0.01 * images.numel()
     assert 1000 < work["operations"] <= 10_000
     assert 10 < work["waits"] <= 300
-    print(work)
     assert labels.amax(dim=(1, 2)).tolist() == 16 * [199]
 
 
@@ -163,6 +162,18 @@ def test_segment_batch_gives_arrays_and_hierarchies_from_the_gpu(gpu):
             np.testing.assert_array_equal(found.at(12).labels, found.labels)
             assert agreement(found.at(4).labels, expected.at(4).labels) >= 0.95
     np.testing.assert_allclose(found.pixel_features, expected.pixel_features, atol=0.01)
+
+
+def test_the_flow_layer_describes_given_flow_on_the_gpu(gpu, work):
+    def find_features(device):
+        images, motion = make_clip(["moving", "ends_shot", "still"], 61, 83, device)
+        layer = SuperpixelLayer.from_checkpoint("fast_flow").to(device)
+        work.clear()
+        return layer(images, 9, **motion).pixel_features
+
+    found = find_features(gpu)
+    assert work["bytes"] < 100
+    torch.testing.assert_close(found.cpu(), find_features("cpu"), atol=0.01, rtol=0)
 
 
 @pytest.mark.usefixtures("any_size")

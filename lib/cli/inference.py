@@ -149,8 +149,8 @@ class _Inputs:
         **FLAG,
     )
     batchsize = option(
-        "segment this many images, frames or tiles at a time, or fewer if they are large; default: 8 on "
-        "CUDA, 1 on MPS, and one per PyTorch thread on a CPU, up to 8",
+        "segment this many images, frames or tiles at a time, or fewer if they are large; default: on CUDA, "
+        "8 or a batch that fits the memory; 1 on MPS; and one per PyTorch thread on a CPU, up to 8",
         type=positive_int,
     )
     out_of_core = option(

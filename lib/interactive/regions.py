@@ -20,7 +20,7 @@ from lib.networks.on_regions import sample_context
 from lib.pipeline.merging.merge_tree import merge_graph
 from lib.pipeline.regions.adjacency import BOUNDARY_OFFSET
 from lib.pipeline.regions.connectivity import OUTSIDE
-from lib.pipeline.regions.region_graph import RegionGraph
+from lib.pipeline.regions.region_graph import RegionGraph, sum_regions
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.device import network_inference
 
@@ -81,9 +81,8 @@ class ClickRegions(NamedTuple):
 def describe_regions(graph: RegionGraph, image_rgb: np.ndarray) -> ClickRegions:
     """Describe the regions of a graph, given its image (H, W, 3), uint8."""
     leaves, n_regions, side = graph.leaves, len(graph.sizes), math.sqrt(graph.sizes.sum())
-    bins = leaves.ravel().astype(np.intp) - OUTSIDE
     maps = np.broadcast_arrays(*np.indices(leaves.shape, sparse=True), *np.moveaxis(image_rgb, 2, 0))
-    means = np.column_stack([np.bincount(bins, each.ravel())[1:] / graph.sizes for each in maps])
+    means = np.column_stack([sum_regions(leaves, each, n_regions) / graph.sizes for each in maps])
     centers, colors = means[:, :2], rgb2lab(means[:, 2:] / 255) / _MIDDLE_GRAY - (1, 0, 0)
 
     outside = np.pad(leaves == OUTSIDE, 1, constant_values=True)

@@ -17,7 +17,9 @@ import torch
 
 from lib.runtime.device import is_discrete_gpu
 
-type Mapper = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]  # like `map`
+type Mapper = Callable[
+    ..., Iterator[Any]
+]  # like `map`; with threads, it also takes `n_ahead` of `_map_ahead`
 
 _MAX_THREADS = 8  # They keep a GPU busy while the CPU reads, merges and writes.
 _MAX_PIXELS = 2**25  # in all images that are in progress, which limits the memory
@@ -54,7 +56,7 @@ def worker_threads(n_threads: int) -> Iterator[Mapper]:
     pool = ThreadPoolExecutor(n_threads, initializer=torch.set_num_threads, initargs=(1,))
     with one_thread():
         try:
-            yield partial(_map_ahead, pool, n_threads + 1)
+            yield partial(_map_ahead, pool, n_ahead=n_threads + 1)
         finally:
             pool.shutdown(cancel_futures=True)
 
@@ -83,7 +85,7 @@ def one_thread() -> Iterator[None]:
 
 
 def _map_ahead(
-    pool: ThreadPoolExecutor, n_ahead: int, function: Callable[[Any], Any], items: Iterable[Any]
+    pool: ThreadPoolExecutor, function: Callable[[Any], Any], items: Iterable[Any], *, n_ahead: int
 ) -> Iterator[Any]:
     """Yield the results in order, and read at most `n_ahead` items beyond the one that is yielded.
 

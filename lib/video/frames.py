@@ -123,14 +123,16 @@ def read_frames(
     return _add_flow(inputs, StreamWindow(video, flow_settings, files.flow), mapper)
 
 
-def map_until_stopped(mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
+def map_until_stopped(
+    mapper: Mapper, function: Callable[[Any], Any], items: Iterable[Any], **options: int
+) -> Iterator[Any]:
     """Call `function` through `mapper`, and let a stop signal abandon the calls in progress."""
 
     def call(item: Any) -> Any:
         with stop_flag.raises_at_once():
             return function(item)
 
-    return mapper(call, items)
+    return mapper(call, items, **options)
 
 
 def of_one_size(images: Iterable[RawImage]) -> Iterator[RawImage]:

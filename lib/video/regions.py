@@ -23,7 +23,7 @@ from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.raw_image import Contrast
 from lib.pipeline.preprocessing.resampling import average_blocks
 from lib.pipeline.regions.connectivity import OUTSIDE, find_components, label_of_regions
-from lib.pipeline.regions.region_graph import RegionGraph
+from lib.pipeline.regions.region_graph import RegionGraph, sum_regions
 from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
 from lib.video.tracks import count_overlaps
@@ -200,5 +200,5 @@ def count_embedding(frames: Iterable[FrameRegions]) -> int:
 
 def average_maps(graph: RegionGraph, maps: Iterable[np.ndarray]) -> np.ndarray:
     """Return the mean of C maps (h, w) in each region, (R, C) float32."""
-    means = [np.bincount(graph.leaves.ravel(), values.ravel()) / graph.sizes for values in maps]
+    means = [sum_regions(graph.leaves, values, len(graph.sizes)) / graph.sizes for values in maps]
     return np.stack(means, axis=1).astype(np.float32)

@@ -15,11 +15,11 @@ pytestmark = pytest.mark.benchmark
 
 
 def test_benchmark_of_one_device(bsds_root, capsys, monkeypatch):
-    monkeypatch.setattr(benchmark_gpu, "FRAME", (60, 92))
-    monkeypatch.setattr(benchmark_gpu, "N_REPEATS", 1)
+    monkeypatch.setattr(benchmark_gpu, "BATCH_SIZES", {(60, 92): (2,)})
+    monkeypatch.setattr(benchmark_gpu, "MIN_SECONDS", 0.001)
     benchmark_gpu.main([f"--bsds_root={bsds_root}", "--device=cpu", "--n_images=2", "--n_crops=1"])
     printed = capsys.readouterr().out
-    assert re.search(r"merged: [\d.]+ ms; .* network ", printed)
+    assert re.search(r"fast_flow, 2 of 92x60: \d+ ms, \d+ frames/s, agreement 100.00%", printed)
     assert re.search(r"2 JPEGs of 321x481: [\d.]+ images/s", printed)
     assert re.search(r"training, .* [\d.]+ ms a step, loader_share \d\.\d+", printed)
 

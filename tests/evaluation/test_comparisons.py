@@ -27,6 +27,7 @@ from lib.metrics import score_label_maps
 from lib.networks.detector import ContourNetwork
 from lib.networks.unet import UNetExtractor
 from lib.runtime import reuse
+from lib.segmentation.stages import Stages
 from lib.segmenter import Segmenter
 
 
@@ -232,13 +233,13 @@ def test_without_the_boundary_map_a_model_has_the_scores_of_its_features(bsds_ro
 
 
 def test_a_composite_merges_without_any_boundary_map(flow_argv, monkeypatch):
-    graphs, merge = [], Segmenter._merge
+    graphs, merge = [], Stages.merge
 
-    def note_maps(self, batch, *arguments):
-        graphs.append((batch[0].contours, batch[0].extra_contours, batch[0].embedding is not None))
-        return merge(self, batch, *arguments)
+    def note_maps(self, maps, *arguments):
+        graphs.append((maps.contours, maps.extra_contours, maps.embedding is not None))
+        return merge(self, maps, *arguments)
 
-    monkeypatch.setattr(Segmenter, "_merge", note_maps)
+    monkeypatch.setattr(Stages, "merge", note_maps)
     argv = [each for each in flow_argv if "optflow" not in each]
     eval_optflow_composite_model.main([*argv, "--nspix=6", "--metrics=asa", "--no_boundary_map"])
     assert set(graphs) == {(None, None, False), (None, None, True)}

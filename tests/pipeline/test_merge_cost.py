@@ -18,7 +18,7 @@ def graph():
     """Return two regions of 4x2 and 4x6 pixels, with the features [learned, L, a, b, y, x, extra]."""
     leaves = np.int32([0, 1]).repeat([2, 6])[None].repeat(4, axis=0)
     values = torch.tensor([[0.0, 0, 0, 0, 0, 0, 0], [12, 3, 0, 4, 6, 8, 84]])
-    graph = build_region_graph(leaves, values[leaves].movedim(-1, 0), np.full((4, 8), 0.45, np.float32))
+    graph = build_region_graph(leaves, values[leaves], np.full((4, 8), 0.45, np.float32))
     columns = Columns.from_groups(1, {"base": slice(0, 6), "guide": slice(6, 7)})
     return graph._replace(columns=columns, thin_width=8, uses_ward=False, contour_weight=2)
 
@@ -31,7 +31,7 @@ def test_the_cost_equals_the_formula(graph):
 
 
 def test_a_graph_without_a_boundary_map_has_lengths_and_neutral_strengths(graph):
-    plain = build_region_graph(graph.leaves, torch.zeros(5, 4, 8))
+    plain = build_region_graph(graph.leaves, torch.zeros(4, 8, 5))
     assert (plain.boundaries.lengths, plain.boundary_strengths(), plain.thinner_widths()) == (4, 1, 4)
 
 

@@ -19,7 +19,7 @@ from lib.runtime.errors import InputError
 
 
 def build_merge_tree(labels, features):
-    return merge_graph(build_region_graph(find_components(labels.numpy()).leaves, features))
+    return merge_graph(build_region_graph(find_components(labels.numpy()).leaves, features.movedim(0, -1)))
 
 
 def random_map(height, width, n_labels, *, seed):
@@ -82,7 +82,7 @@ def merge_with_a_heap(labels, features, n_regions):
 def test_merges_to_a_number_are_the_first_of_all(seed):
     labels, features = random_map(40, 50, 60, seed=seed)
     contours = np.random.default_rng(seed).random(labels.shape, np.float32)
-    graph = build_region_graph(find_components(labels.numpy()).leaves, features, contours)
+    graph = build_region_graph(find_components(labels.numpy()).leaves, features.movedim(0, -1), contours)
     for n_regions in (1, 7, 60):
         expected = merge_graph(graph).cut(n_regions)
         np.testing.assert_array_equal(merge_graph(graph, n_regions).cut(n_regions), expected)
@@ -112,8 +112,8 @@ def test_merges_cross_contours_last():
     features = torch.tensor([0.0, 2, 3, 5]).repeat_interleave(8).expand(1, 8, 32)  # the middle ones are alike
     contours = np.zeros(leaves.shape, np.float32)
     contours[:, 15:17] = 1
-    without = merge_graph(build_region_graph(leaves, features)).cut(3)
-    across = merge_graph(build_region_graph(leaves, features, contours)).cut(2)
+    without = merge_graph(build_region_graph(leaves, features.movedim(0, -1))).cut(3)
+    across = merge_graph(build_region_graph(leaves, features.movedim(0, -1), contours)).cut(2)
     assert without[0, ::8].tolist() == [0, 1, 1, 2]
     assert across[0, ::8].tolist() == [0, 0, 1, 1]
 

@@ -42,7 +42,7 @@ def settle_two_halves(contours, features=None):
     """Settle a border that runs in steps of 4 pixels around column 20."""
     leaves = (np.arange(40) >= 18 + 4 * (np.arange(32)[:, None] // 4 % 2)).astype(np.int32)
     features = torch.zeros(3, 32, 40) if features is None else features
-    graph = build_region_graph(leaves, features, contours)
+    graph = build_region_graph(leaves, features.movedim(0, -1), contours)
     return leaves, settle_borders(graph._replace(columns=COLUMNS), np.arange(2, dtype=np.int32))
 
 
@@ -62,7 +62,7 @@ def test_a_border_becomes_straight_unless_something_holds_it():
 def test_regions_stay_in_one_piece(seed):
     rng = np.random.default_rng(seed)
     leaves = find_components(rng.integers(0, 4, (40, 50))).leaves
-    graph = build_region_graph(leaves, torch.zeros(3, 40, 50), rng.random(leaves.shape, np.float32) / 5)
+    graph = build_region_graph(leaves, torch.zeros(40, 50, 3), rng.random(leaves.shape, np.float32) / 5)
     regions = merge_graph(graph).region_of_leaf(12)
     settled = regions[settle_borders(graph._replace(columns=COLUMNS), regions)]
     assert (settled != regions[leaves]).mean() > 0.02

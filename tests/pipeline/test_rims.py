@@ -36,8 +36,8 @@ def dissolve_stripe(lightness, extra=(0, 0, 0, 0), objects=None):
     features[0], features[5] = (torch.tensor(np.repeat(values, widths)) for values in (lightness, extra))
     features[4] = 50 * (torch.arange(22) > 9)  # The position alone would give the stripe to the right area.
     columns = Columns.from_groups(0, {"base": slice(0, 5), "guide": slice(5, 6)})
-    graph = build_region_graph(leaves, features)._replace(columns=columns, objects=objects)
-    return dissolve_rims(graph, features, cell_width=10).leaves[0, 9:13].tolist()
+    graph = build_region_graph(leaves, features.movedim(0, -1))._replace(columns=columns, objects=objects)
+    return dissolve_rims(graph, features.movedim(0, -1), cell_width=10).leaves[0, 9:13].tolist()
 
 
 @pytest.mark.parametrize(

@@ -141,6 +141,8 @@ def _find_merges(
     xp, n_regions, like = namespace(graph.sizes), len(graph.sizes), graph.sizes
     if not xp.isfinite(graph.means).all():
         raise InputError("the features are too large to be merged; lower `merge_pos_scale`")
+    if not xp.isfinite(graph.boundary_strengths()).all():
+        raise InputError("the boundary map must be finite and at least 0; check the weights of the model")
     changed = {name: getattr(graph, name) for name in ("sizes", *_AVERAGED)}
     graph = graph._replace(**{name: copy(each) for name, each in changed.items() if each is not None})
     parts = full(n_regions, 0, like) if graph.parts is None else cast(graph.parts, "int64")
@@ -181,7 +183,9 @@ def _compute_costs(graph: RegionGraph, cost_function: MergeCost) -> Array:
     costs = xp.asarray(cost_function(graph), dtype=xp.float64, device=graph.edges.device)
     if costs.shape != shape:
         raise InputError(f"must return one cost per edge, {shape}, got {costs.shape}", parameter="merge_cost")
-    if not costs.min() >= 0:  # With NaN, no edge would be the cheapest, and merging would never end.
+    # With NaN, no edge would be the cheapest, and merging would never end. Tensors are not tested, because
+    # they have the default cost of finite maps, and the host would wait for the result in each round.
+    if xp is np and not costs.min() >= 0:
         raise InputError(f"must return costs of at least 0, got {costs.min():g}", parameter="merge_cost")
     if graph.focus is None:
         return costs

@@ -22,6 +22,7 @@ from lib.networks.fusion import N_WARPING_DESCRIPTORS, FusionNetwork
 from lib.optflow.settings import choose_flow_settings
 from lib.pipeline.encoding.motion import describe_flow
 from lib.pipeline.encoding.warping import warping_errors
+from lib.pipeline.preprocessing.batches import stack_pictures
 from lib.pipeline.preprocessing.image import Neighbors, Picture
 from lib.training import augmentation
 from lib.training.build_models import build_flow_composite
@@ -97,14 +98,15 @@ def test_each_hypothesis_has_no_error_where_it_is_right(segmenter, errors):
 def test_all_hypotheses_follow_a_pan_in_a_frame_whose_motion_is_downsampled():
     previous, frame, following = (np.dstack(3 * [GRAVEL[:240, left : left + 428]]) for left in (8, 4, 0))
     flow = np.tile(np.float32([0, 4, 0, -4]), (240, 428, 1))
-    motion = describe_flow(flow)
+    batch = stack_pictures([Picture(frame, flow=flow, neighbors=Neighbors(previous, following))], "cpu")
+    motion = describe_flow(batch.flow)
     assert motion.factor == 2
-    found = warping_errors(Picture(frame, flow=flow, neighbors=Neighbors(previous, following)), motion)
+    found = warping_errors(batch, motion)[0]
     assert found[:, 4:-4, :8].max() < -0.5  # less than a gray level
 
 
 def test_exchanged_neighbors_give_large_errors(segmenter, errors, monkeypatch):
-    monkeypatch.setattr("lib.optflow.neighbors.is_shot_change", lambda *_, **__: False)
+    monkeypatch.setattr("lib.optflow.neighbors._find_shot_changes", lambda _: [[False], [False]])
     segmenter(FRAME, 8, flow=FLOW, neighbors=NEIGHBORS[::-1])
     with pytest.raises(AssertionError, match="exceeds"):
         count_neighbors(errors)

@@ -13,6 +13,7 @@ from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import DEFAULT_READER
 from lib.inference.classification.features import FeatureReader
 from lib.runtime.defaults import VOID
+from lib.segmentation.stages import Stages
 from ssn_superpixels import Segmenter
 
 SHAPE = 40, 48
@@ -55,9 +56,9 @@ def test_invalid_pixels_never_reach_the_networks(tmp_path_factory, seed, dtype, 
         other = array.copy()
         np.ma.getdata(other)[~mask, :3] = filling
         masked.append(segmenter.prepare(other, mask=mask, extra=np.where(mask, depth, filling)))
-        with patch.object(segmenter, "_run", wraps=segmenter._run) as run:
+        with patch.object(Stages, "encode", autospec=True, side_effect=Stages.encode) as encode:
             FeatureReader(segmenter, 8, DEFAULT_READER)(root / "a.tif", dataset.extras[0])
-        classified += [*run.call_args.args[1], segmenter.prepare(array, mask=is_valid, extra=depth)]
+        classified += [encode.call_args.args[1], segmenter.prepare(array, mask=is_valid, extra=depth)]
 
         np.testing.assert_array_equal(dataset[0].image_rgb, whole[0].array)
         np.testing.assert_array_equal(dataset[0].extra, whole[0].extra)

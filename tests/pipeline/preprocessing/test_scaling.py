@@ -19,7 +19,7 @@ from lib.datasets.folder import FolderDataset
 from lib.evaluation.methods import NetworkMethod
 from lib.files.images import ImageReader, read_image
 from lib.files.videos import open_video
-from lib.pipeline.preprocessing.batches import split_batch
+from lib.pipeline.preprocessing.batches import check_batch, split_batch
 from lib.pipeline.preprocessing.contrast import VideoContrast, join_contrasts, measure_contrast
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.scaling import scale_image, to_uint8
@@ -472,7 +472,7 @@ def test_an_alpha_channel_is_opaque_up_to_rounding(alpha):
     tensor = torch.from_numpy(rgba).movedim(-1, 0)
     for image in (rgba, tensor, np.uint8(np.rint(255 * rgba))):
         assert accept_image(image).opacity is None
-    assert len(next(split_batch(tensor[None], 1))) == 1
+    assert len(split_batch(check_batch(tensor[None]))) == 1
     tensor[3, 0, 0] = 0.9
     with pytest.raises(InputError, match="pass depth or other channels as `extra`"):
         accept_image(tensor)
