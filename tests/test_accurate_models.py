@@ -102,7 +102,7 @@ def test_the_encoder_has_twice_the_default_or_a_lower_resolution(reduce, shape, 
 @pytest.mark.parametrize("factor", [1, 2, 3, 4, 5, 8])
 def test_the_input_of_the_head_is_aligned_with_the_downsampled_image(factor):
     ramps = np.dstack([*np.indices((83, 101)), np.zeros((83, 101))]).astype(np.float32)
-    resized = head_maps.resize_for_head(ramps, factor)
+    resized = head_maps.resize_for_head(ramps[None], factor, "cpu")[0].movedim(0, -1)
     assert resized.shape == (2 * -(-83 // factor), 2 * -(-101 // factor), 3)
     centers = (np.arange(len(resized)) + 0.5) * factor / 2 - 0.5
     np.testing.assert_allclose(resized[3:-4, 5, 0], centers[3:-4], atol=0.1)

@@ -93,7 +93,7 @@ class Head(nn.Module):
         """
         colors = rgb_to_lab(F.avg_pool2d(image_rgb, 2)) / self.LAB_SCALE
         means = upsample_cropped(F.avg_pool2d(colors, self.DETAIL_SIZE), colors, self.DETAIL_SIZE)
-        pixels = append_features(colors - means, colors)
+        pixels = append_features(colors - means, colors).to(self.output_conv.weight.dtype)
 
         x = self._add_stages(self.first(F.avg_pool2d(pixels, 2)), stages, level=0)
         skips = []
@@ -119,7 +119,8 @@ class Head(nn.Module):
         Returns the weighted embedding and the probability of a boundary, at half the resolution.
         """
         height, width = image_rgb.shape[2:]
-        image = image_rgb.to(self.output_conv.weight.dtype) / (255 if image_rgb.dtype == torch.uint8 else 1)
+        dtype = torch.promote_types(self.output_conv.weight.dtype, torch.float32)  # as the encoder needs
+        image = image_rgb.to(dtype) / (255 if image_rgb.dtype == torch.uint8 else 1)
         padded = F.pad(image, (0, -width % ALIGNMENT, 0, -height % ALIGNMENT), mode="replicate")
         outputs = self(padded, run_encoder(self.encoder, padded))
         embedding, logits = (crop_to(each, (height + 1) // 2, (width + 1) // 2) for each in outputs)

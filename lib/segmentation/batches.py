@@ -5,7 +5,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
+from torch import Tensor
 
+from lib.networks.head import Head
 from lib.pipeline.arrays import as_array, cast, sum_at
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.hierarchy import build_hierarchy, merges_batches
@@ -13,10 +15,12 @@ from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.batches import Batch, group_pictures, select_images, stack_pictures
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.scaling import ValueRange
+from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.runtime.device import count_free_bytes, is_discrete_gpu
-from lib.runtime.errors import is_out_of_memory
+from lib.runtime.errors import InputError, is_out_of_memory
 from lib.segmentation.preparation import prepare_batch
 from lib.segmentation.stages import Stages, to_superpixels
+from lib.superpixels import Superpixels
 
 _CHUNK_PIXELS = 2**19  # of the images that run at once on arrays; more would be no faster
 
@@ -48,7 +52,10 @@ def count_on_device(stages: Stages, n_images: int, shape: tuple[int, int], reque
 def segment_chunks(
     stages: Stages, batch: Batch, request: Request, value_range: ValueRange | None, *, only_labels: bool
 ) -> Iterator[list[Any]]:
-    """Yield the results of `segment_pictures` for each chunk. If memory runs out, the chunk is halved."""
+    """Yield the results of `segment_pictures` for each chunk.
+
+    A chunk is halved if memory runs out. After an InputError, that finds the image which the error names.
+    """
     n_images, _, *shape = batch["image"].shape
     is_plain = batch.keys() <= {"image", "extra", "flow", "neighbors"}
     n_on_device = count_on_device(stages, n_images, tuple(shape), request) if is_plain else 0
@@ -60,6 +67,10 @@ def segment_chunks(
         try:
             chunk = select_images(batch, slice(start, start + size))
             results = _segment_chunk(stages, chunk, request, value_range, n_on_device > 0, only_labels)
+        except InputError as error:
+            if size == 1:
+                raise InputError(f"image {start} of the batch: {error}") from error
+            size //= 2
         except (RuntimeError, MemoryError) as error:
             if size == 1 or not is_out_of_memory(error):
                 raise
@@ -86,7 +97,8 @@ def _segment_chunk(
         return segment_pictures(stages, pictures, request, on_device=on_device, only_labels=only_labels)
     images = zip(pictures, features, strict=True)
     results = [
-        stages.segment(picture, request, None if given is None else given[None]) for picture, given in images
+        _segment_alone(stages, picture, request, None if given is None else given[None])
+        for picture, given in images
     ]
     return [each.labels for each in results] if only_labels else results
 
@@ -111,9 +123,26 @@ def segment_pictures(
                 found = _finish_batch(stages, stages.encoder(described, plan), only_labels)
                 results |= zip([members[idx] for idx in indices], found, strict=True)
         else:
-            found = [stages.segment(picture, request) for picture in group]
+            found = [_segment_alone(stages, picture, request) for picture in group]
             results |= zip(members, [each.labels for each in found] if only_labels else found, strict=True)
     return [results[idx] for idx in range(len(pictures))]
+
+
+def _segment_alone(
+    stages: Stages, picture: Picture, request: Request, given: Tensor | None = None
+) -> Superpixels:
+    """Segment one image of a batch. The mask of a random crop may be too small for the superpixels."""
+    if picture.n_inside == 0:
+        model = stages.encoder.model
+        n_features = (
+            model.n_learned_features + model.n_extra_features + model.has_adapted_head * Head.N_FEATURES
+        )
+        features = np.zeros((n_features, *picture.shape), np.float32) if request.with_features else None
+        labels = np.full(picture.shape, OUTSIDE, np.int32)
+        return Superpixels(labels, picture.original_rgb, 0, features, model.n_learned_features)
+    if picture.n_inside < request.n_spixels <= math.prod(picture.shape):
+        request = request._replace(n_spixels=picture.n_inside)
+    return stages.segment(picture, request, given)
 
 
 def _finish_batch(stages: Stages, maps: PixelMaps, only_labels: bool) -> list[Any]:

@@ -17,7 +17,7 @@ from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.on_device import accept_tensors
 from lib.pipeline.preprocessing.raw_image import RawImage
-from lib.pipeline.preprocessing.scaling import ValueRange, check_value_range
+from lib.pipeline.preprocessing.scaling import ValueRange, show_image
 from lib.runtime.errors import InputError
 from lib.runtime.threads import map_for_device
 from model import SuperpixelModel
@@ -29,6 +29,8 @@ def prepare_image(
     image: Array | Image.Image | RawImage | Inputs,
     neighbors: Sequence[Array | Image.Image | None] | None = None,
     value_range: ValueRange | None = None,
+    *,
+    may_be_empty: bool = False,
     **maps: Any,
 ) -> Picture:
     """Validate and convert the inputs of one image on the host; see `Segmenter.prepare`."""
@@ -37,6 +39,8 @@ def prepare_image(
     else:
         raw = accept_image(image, value_range, maps.get("mask"))
         inputs = Inputs(raw, value_range=value_range, **maps)
+    if may_be_empty and inputs.mask is not None and not inputs.inside.any():
+        return Picture(show_image(inputs.image, value_range), mask=inputs.inside)
     if inputs.image.has_data is not None and not inputs.image.has_data.any():
         raise InputError(f"{inputs.image.name} has no unmasked pixel")
     if inputs.inside is not None and not inputs.inside.any():
@@ -69,7 +73,6 @@ def prepare_batch(
     """Prepare each image of a batch for a device. With `keeps_tensors`, only unusual ones visit the host."""
     pictures, accepted, is_ordinary = {}, None, [False] * len(batch["image"])
     if keeps_tensors and model.inputs.kind != "extra":
-        check_value_range(value_range)
         accepted, is_ordinary = accept_tensors(batch, value_range, device, needs_flow=model.inputs.is_flow)
     if accepted is not None and "neighbors" in batch:
         from lib.optflow.neighbors import drop_other_shots
@@ -79,7 +82,7 @@ def prepare_batch(
         pictures = dict(enumerate(accepted.split()))
 
     def prepare(inputs: dict[str, Any]) -> Picture:
-        return prepare_image(model, scales, value_range=value_range, **inputs)
+        return prepare_image(model, scales, value_range=value_range, may_be_empty=True, **inputs)
 
     if others := np.flatnonzero(np.logical_not(is_ordinary)).tolist():
         images = split_batch(select_images(batch, others) if any(is_ordinary) else batch)

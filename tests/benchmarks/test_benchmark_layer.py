@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from PIL import Image
 from skimage.data import grass
 
-from benchmarks import benchmark_layer
+from benchmarks import benchmark_graphs, benchmark_layer
 
 pytestmark = pytest.mark.benchmark
 
@@ -36,6 +36,16 @@ def test_superpixels_sharpen_coarse_logits(tmp_path, monkeypatch):
     assert 1e-4 < cost["GB"] < 0.1
     assert list(results) == ["fast", "layer", "trained layer"]
     assert all(row["near boundaries"] > bilinear["near boundaries"] for row in results.values())
+
+
+def test_a_graph_network_gains_from_superpixels(tmp_path, monkeypatch):
+    for name, n_frames in {"train": 13, "val": 1, "test": 2}.items():
+        write_split(tmp_path, name, n_frames)
+    monkeypatch.setattr(benchmark_layer, "load_backbone", lambda: lambda images: F.avg_pool2d(images / 25, 4))
+    monkeypatch.setattr(benchmark_graphs, "MODELS", ["fast"])
+    results = benchmark_graphs.main([f"--camvid_root={tmp_path}", "--nspix=12", "--train_iter=60"])
+    assert list(results) == ["grid at 12", "SLIC at 12", "fast at 12"]
+    assert results["grid at 12"]["mIoU"] < 0.8 < 0.9 < results["fast at 12"]["mIoU"]
 
 
 def test_scores_ignore_void_pixels():

@@ -220,6 +220,7 @@ def test_threads_of_a_gpu(photos, monkeypatch, given, options, in_threads):
     class OnGPU:
         device, stopwatch, prepare = torch.device("cuda"), segmenter.stopwatch, segmenter.prepare
         model, scales, reduce = segmenter.model, segmenter.scales, None
+        _select_stages = segmenter._select_stages
 
         def __call__(self, *args, **kwargs):
             found.append(threading.current_thread() is not threading.main_thread())

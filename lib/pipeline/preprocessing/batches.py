@@ -10,6 +10,7 @@ from torch import Tensor
 
 from lib.pipeline.arrays import Array, as_array, convert, stack, take
 from lib.pipeline.preprocessing.image import MAX_CHANNELS, Neighbors, Picture, is_opaque
+from lib.pipeline.preprocessing.resampling import has_aspect_ratio
 from lib.runtime.errors import InputError
 
 # The `image` and the other given arguments of a batch. Each has an entry per image, or is a pair of such.
@@ -42,6 +43,7 @@ def check_batch(images: Array, **maps: Any) -> Batch:
     for name, values in maps.items():
         for each in values if _is_pair(name, values) else [values]:
             split_map(name, each, len(images))
+    _check_channels_first(maps.get("extra"), tuple(images.shape[2:]))
     return {"image": images, **{name: values for name, values in maps.items() if values is not None}}
 
 
@@ -69,6 +71,15 @@ def _lists_batches(flow: Any, n_images: int) -> bool:
     if not isinstance(flow, list) or len(flow) == n_images == 1:
         return False
     return any(getattr(each, "shape", ())[:-3] == (n_images,) for each in flow)
+
+
+def _check_channels_first(extra: Any, shape: tuple[int, int]) -> None:
+    """Raise an InputError if the extra channels of a batch fit the images (H, W) only as channels-last."""
+    for each in () if extra is None else extra[:1] if isinstance(extra, Array) else extra:
+        size = tuple(getattr(each, "shape", ()))
+        if len(size) == 3 and has_aspect_ratio(size[:2], shape) and not has_aspect_ratio(size[1:], shape):
+            text = f"of a batch must be (B, C, H, W) or (B, H, W), but each image has {size}"
+            raise InputError(f"{text}; move its channels to the second axis", parameter="extra")
 
 
 def _is_pair(name: str, values: Any) -> bool:

@@ -81,7 +81,7 @@ def separate_colors(values: np.ndarray, name: str, *, white: float | None = None
 
 
 def split_alpha(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
-    """Return grey or colours, and the opacity from 0 to 1, (H, W, 1), or None."""
+    """Return the gray values or colors, and the alpha from 0 to 1, (H, W, 1), or None."""
     if pixels.shape[2] not in (2, 4):
         return pixels, None
     opacity = opacity_of(pixels)
@@ -89,7 +89,7 @@ def split_alpha(pixels: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
 
 
 def opacity_of(pixels: np.ndarray) -> np.ndarray:
-    """Return the last channel as opacity from 0 to 1, (H, W, 1)."""
+    """Return the last channel as alpha from 0 to 1, (H, W, 1)."""
     opacity = pixels[..., -1:]
     return opacity / np.float32(1 if opacity.dtype.kind == "f" else top_of(opacity))
 

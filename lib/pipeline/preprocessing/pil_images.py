@@ -5,7 +5,7 @@ from PIL import ExifTags, Image, TiffImagePlugin
 
 
 def pixels_of(image: Image.Image) -> np.ndarray:
-    """Return the pixels of an open image, (H, W, C), not turned; the last of 2 or 4 channels is opacity."""
+    """Return the pixels of an open image, (H, W, C), not turned; the last of 2 or 4 channels is alpha."""
     tiles = getattr(image, "tile", None)
     grey_step = find_grey_step(tiles[0][3]) if tiles else 1
     if isinstance(image, TiffImagePlugin.TiffImageFile):

@@ -14,12 +14,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.pipeline.arrays import Array
+from lib.pipeline.arrays import Array, order_by
 from lib.pipeline.regions.layouts import check_channels_first
-from lib.runtime.device import describe_argument
+from lib.runtime.device import describe_argument, is_discrete_gpu, to_device
 from lib.runtime.errors import InputError
 
 _NO_CLASS = -100  # The classification losses of PyTorch ignore this target by default.
+_IGNORED = -1  # index of the row that takes what ignored pixels contribute
 
 
 def pool(
@@ -28,6 +29,7 @@ def pool(
     n_spixels: int | None = None,
     *,
     reduce: Literal["mean", "max", "majority"] = "mean",
+    ignore_index: int | None = None,
 ) -> Tensor:
     """Pool a feature map over superpixels.
 
@@ -43,18 +45,22 @@ def pool(
     labels : Tensor or ndarray, shape (B, H, W) or (H, W), integer
         Superpixel of each pixel, from 0. Pixels with a negative label are ignored.
     n_spixels : int, optional
-        Number N of rows in the result. Default: the largest label plus 1. Pass it under `torch.compile`.
+        Number N of rows in the result. Default: the largest label plus 1. Pass it under `torch.compile`,
+        and to save a wait for a GPU.
     reduce : {"mean", "max", "majority"}
         Reduction over the pixels of a superpixel. "majority" gives the most frequent class, and the lowest
         one in a tie.
+    ignore_index : int, optional
+        With `reduce` "majority", pixels of this class do not vote. A superpixel without any other pixel gets
+        this class, and so does a label that does not occur. Pass the same value to your loss.
 
     Returns
     -------
     Tensor, shape (B, N, C) or (N, C)
         Features of each superpixel, and zeros for a label that does not occur. They are differentiable in
         `features`, and have the same device and dtype. Integer features give float32. Majority classes have
-        the shape (B, N) or (N,) and the dtype int64. A label that does not occur gets the class -100, which
-        `cross_entropy` ignores.
+        the shape (B, N) or (N,) and the dtype int64. Without `ignore_index`, a label that does not occur gets
+        the class -100, which `cross_entropy` ignores.
 
     Raises
     ------
@@ -73,12 +79,16 @@ def pool(
     """
     if reduce not in ("mean", "max", "majority"):
         raise InputError(f"must be 'mean', 'max' or 'majority', got {reduce!r}", parameter="reduce")
-    labels = _as_labels(labels)
-    if n_spixels is None:
-        n_spixels = int(labels.max().clamp(min=-1)) + 1
-    n_spixels = _as_integer(n_spixels, parameter="n_spixels")
+    labels = accept_labels(labels)
+    n_spixels = count_spixels(labels, n_spixels)
+    if ignore_index is not None:
+        if reduce != "majority":
+            raise InputError(
+                "needs reduce='majority'; to ignore pixels, set their labels to -1", parameter="ignore_index"
+            )
+        ignore_index = _as_integer(ignore_index, parameter="ignore_index")
     if reduce == "majority":
-        return _pool_classes(features, labels, n_spixels)
+        return _pool_classes(features, labels, n_spixels, ignore_index)
     if not isinstance(features, Tensor) or features.ndim not in (3, 4):
         text = "must be a tensor with a channel axis, (B, C, h, w) or (C, h, w), got"
         advice = "for a class map, pass reduce='majority'"
@@ -125,7 +135,7 @@ def unpool(values: Tensor, labels: Array, size: tuple[int, int] | None = None) -
     if not isinstance(values, Tensor) or values.ndim not in (1, 2, 3):
         text = f"must be a tensor (B, N, C), (N, C), (B, N) or (N,), got {describe_argument(values)}"
         raise InputError(text, parameter="values")
-    labels = _as_labels(labels)
+    labels = accept_labels(labels)
     if size is not None:
         if not hasattr(size, "__len__") or len(size) != 2:
             raise InputError(f"must be a pair (height, width), got {size!r}", parameter="size")
@@ -149,17 +159,20 @@ def _pool_features(features: Tensor, labels: Tensor, n_spixels: int, reduce: str
     return pooled.view(n_spixels, batch, n_channels).transpose(0, 1).contiguous()
 
 
-def _pool_classes(classes: Tensor, labels: Tensor, n_spixels: int) -> Tensor:
+def _pool_classes(classes: Tensor, labels: Tensor, n_spixels: int, ignore_index: int | None) -> Tensor:
     """Reduce a class map (B, h, w) or (h, w) to the majority classes, (B, N) or (N,)."""
     if not isinstance(classes, Tensor) or classes.ndim not in (2, 3) or classes.is_floating_point():
         text = f"must be a tensor of integer classes, (B, h, w) or (h, w), got {describe_argument(classes)}"
         raise InputError(text, parameter="features")
     if classes.ndim == 2:
-        return _pool_classes(classes[None], labels, n_spixels)[0]
+        return _pool_classes(classes[None], labels, n_spixels, ignore_index)[0]
     batch, height, width = classes.shape
     labels = _match_labels(labels, classes, n_spixels, name="features")
     spixel_idx, cell_idx, areas = _find_overlaps(labels, (height, width), parameter="features")
-    majority = _vote(classes.flatten()[cell_idx], spixel_idx, areas, n_spixels * batch, default=_NO_CLASS)
+    votes, default = classes.flatten()[cell_idx].long(), _NO_CLASS
+    if ignore_index is not None:
+        spixel_idx, default = spixel_idx.masked_fill(votes == ignore_index, _IGNORED), ignore_index
+    majority = _vote(votes, spixel_idx, areas, n_spixels * batch, default=default)
     return majority.view(n_spixels, batch).T.contiguous()
 
 
@@ -187,7 +200,13 @@ def _unpool_scalars(values: Tensor, labels: Tensor, size: tuple[int, int] | None
     batch, n_spixels = values.shape
     labels = _match_labels(labels, values, n_spixels, name="values")
     spixel_idx, cell_idx, areas = _find_overlaps(labels, size, parameter="size")
-    cells = _vote(values.T.flatten()[spixel_idx], cell_idx, areas, batch * math.prod(size), default=0)
+    cells = _vote(
+        F.pad(values.T.flatten().long(), (0, 1))[spixel_idx],
+        cell_idx,
+        areas,
+        batch * math.prod(size),
+        default=0,
+    )
     return cells.view(batch, *size).to(values.dtype)
 
 
@@ -199,7 +218,7 @@ def _as_integer(value: Any, *, parameter: str) -> int:
         raise InputError(f"must have an integer type, got {value!r}", parameter=parameter) from None
 
 
-def _as_labels(labels: Array) -> Tensor:
+def accept_labels(labels: Array) -> Tensor:
     """Validate a label map or a batch of them, and return it as an int64 tensor."""
     if not isinstance(labels, Tensor):
         array = np.array(labels)  # The copy is writable and has no negative strides.
@@ -220,19 +239,32 @@ def _match_labels(labels: Tensor, batch: Tensor, n_spixels: int, *, name: str) -
     if labels.ndim == 3 and len(labels) != len(batch):
         text = f"has the batch size {len(labels)}, but `{name}` has the batch size {len(batch)}"
         raise InputError(text, parameter="labels")
-    labels = labels.to(batch.device).expand(len(batch), -1, -1)
+    labels = to_device(labels, batch.device)
+    check_labels_below(labels, n_spixels)
+    return labels.expand(len(batch), -1, -1)
+
+
+def count_spixels(labels: Tensor, n_spixels: int | None) -> int:
+    """Return the given number of superpixels, or else the largest label plus 1."""
+    if n_spixels is None:
+        return int(labels.max().clamp(min=-1)) + 1
+    return _as_integer(n_spixels, parameter="n_spixels")
+
+
+def check_labels_below(labels: Tensor, n_spixels: int) -> None:
+    """Raise an InputError if a label is not below the number of superpixels."""
     # A compiled graph cannot branch on values. There, such a label fails as an index.
     if not torch.compiler.is_compiling() and labels.max() >= n_spixels:
         text = f"must be below the number of superpixels, {n_spixels}, but reach {int(labels.max())}"
         raise InputError(text, parameter="labels")
-    return labels
 
 
 def _find_overlaps(labels: Tensor, size: tuple[int, int], *, parameter: str) -> tuple[Tensor, Tensor, Tensor]:
     """List the P pairs of a superpixel and a cell that share pixels, for a grid of `size` (h, w).
 
     Returns three tensors (P,): the flat index of the superpixel in (N, B), the flat index of the cell in
-    (B, h, w), and the number of shared pixels.
+    (B, h, w), and the number of shared pixels. Pixels with a negative label have `_IGNORED` as both indices,
+    because the host would have to wait for a GPU to remove them.
     """
     (batch, image_height, image_width), (height, width) = labels.shape, size
     if not (0 < height <= image_height and 0 < width <= image_width):
@@ -249,12 +281,14 @@ def _find_overlaps(labels: Tensor, size: tuple[int, int], *, parameter: str) -> 
     keys += images * n_cells + rows[:, None] * width
     keys += cols
 
-    # Neighbors in a row mostly have the same key, so sorting runs of pixels is several times faster.
-    run_keys, run_lengths = torch.unique_consecutive(keys.flatten(), return_counts=True)
-    is_labeled = run_keys >= 0
-    pair_keys, pair_idx = torch.unique(run_keys[is_labeled], return_inverse=True)
-    areas = torch.zeros_like(pair_keys).index_add(0, pair_idx, run_lengths[is_labeled])
-    return pair_keys // n_cells, pair_keys % (batch * n_cells), areas
+    keys = keys.flatten().clamp(min=_IGNORED)
+    if is_discrete_gpu(keys.device):
+        pair_keys, areas = torch.unique(keys, return_counts=True)
+    else:  # Neighbors in a row mostly have the same key, so sorting runs of pixels is several times faster.
+        run_keys, run_lengths = torch.unique_consecutive(keys, return_counts=True)
+        pair_keys, pair_idx = torch.unique(run_keys, return_inverse=True)
+        areas = torch.zeros_like(pair_keys).index_add(0, pair_idx, run_lengths)
+    return pair_keys // n_cells, (pair_keys % (batch * n_cells)).masked_fill(pair_keys < 0, _IGNORED), areas
 
 
 def _nearest_cells(n_cells: int, n_pixels: int, device: torch.device) -> Tensor:
@@ -270,17 +304,20 @@ def _reduce_rows(
 
     `weights` apply to the mean. A row that receives nothing is zero.
     """
-    rows = _at_least_float32(source).contiguous().index_select(0, source_idx)  # (P, C)
-    totals = weights.new_zeros(n_targets).index_add(0, target_idx, weights)[:, None]
+    if len(source) == 0:  # No pixel has a label.
+        source = F.pad(source, (0, 0, 0, 1))
+    rows = _at_least_float32(source).contiguous().index_select(0, source_idx.clamp(min=0))  # (P, C)
+    target_idx, shape = target_idx - _IGNORED, (n_targets + 1, source.shape[1])
+    totals = weights.new_zeros(n_targets + 1).index_add(0, target_idx, weights)[:, None]
     target_idx = target_idx[:, None].expand_as(rows)
-    shape = n_targets, source.shape[1]
     if reduce == "mean":
         rows *= weights[:, None].to(rows.dtype)
         reduced = rows.new_zeros(shape).scatter_add(0, target_idx, rows) / totals.clamp(min=1)
     else:
+        rows = rows.masked_fill_(source_idx[:, None] == _IGNORED, 0)  # NaN would reach the gradient.
         maxima = rows.new_full(shape, -math.inf).scatter_reduce(0, target_idx, rows, "amax")
         reduced = maxima.masked_fill(totals == 0, 0)
-    return reduced.to(source.dtype) if source.is_floating_point() else reduced
+    return reduced[1:].to(source.dtype) if source.is_floating_point() else reduced[1:]
 
 
 def _vote(classes: Tensor, target_idx: Tensor, weights: Tensor, n_targets: int, *, default: int) -> Tensor:
@@ -288,15 +325,14 @@ def _vote(classes: Tensor, target_idx: Tensor, weights: Tensor, n_targets: int, 
 
     `classes`, `target_idx` and `weights` have the shape (P,). A target without a vote gets `default`.
     """
-    names, class_idx = torch.unique(classes.long(), return_inverse=True)
-    n_classes = len(names)
-    pairs, pair_idx = torch.unique(target_idx * n_classes + class_idx, return_inverse=True)
-    totals = torch.zeros_like(pairs).index_add(0, pair_idx, weights)
-    targets = pairs // n_classes
-    largest = totals.new_zeros(n_targets).scatter_reduce(0, targets, totals, "amax")
-    candidates = torch.where(totals == largest[targets], pairs % n_classes, n_classes)
-    winners = totals.new_full((n_targets,), n_classes).scatter_reduce(0, targets, candidates, "amin")
-    return F.pad(names, (0, 1), value=default)[winners]
+    order = order_by(target_idx, classes)  # Unlike `unique`, sorting lets the host continue without a wait.
+    classes, targets = classes[order], target_idx[order] - _IGNORED
+    pair_idx = ((classes != classes.roll(1)) | (targets != targets.roll(1))).cumsum(0)
+    totals = weights.new_zeros(pair_idx.shape[0] + 1).index_add(0, pair_idx, weights[order])[pair_idx]
+    largest = totals.new_zeros(n_targets + 1).scatter_reduce(0, targets, totals, "amax")
+    targets = targets.masked_fill(totals < largest[targets], 0)
+    winners = classes.new_full((n_targets + 1,), default)
+    return winners.scatter_reduce(0, targets, classes, "amin", include_self=False)[1:]
 
 
 def _at_least_float32(values: Tensor) -> Tensor:
