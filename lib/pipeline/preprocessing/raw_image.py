@@ -1,6 +1,5 @@
 """An image with its values as they were stored, before anything is scaled or rounded."""
 
-import math
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -8,22 +7,24 @@ import numpy as np
 
 
 class Contrast(NamedTuple):
-    """Statistics of the valid values of an image or of one band, in the stored units."""
+    """Statistics of the valid values of an image or of one band, in the stored units.
+
+    A margin is a constant area far from the other values, which form the scene. Only `low` and `high`
+    include margins.
+    """
 
     low: float  # Only isolated pixels lie below `low` or above `high`.
     high: float
+    scene_low: float  # These two are the same range for the scene.
+    scene_high: float
+    bulk_low: float  # These two are the range of all but a few percent of the values.
+    bulk_high: float
     lower_quartile: float
-    upper_quartile: float
-    noise: float  # standard deviation
-    margin: float = 0  # fraction of the values that are one constant far from all others
-    scene_low: float = math.inf  # These two are the range without constant extremes.
-    scene_high: float = -math.inf
-    bulk_low: float = -math.inf  # These two are the range of all but a few percent of the values.
-    bulk_high: float = math.inf
-    amplitude: float = math.inf  # height of the fainter edges; inf if there are no edges
-    faint_low: float = -math.inf  # These two enclose the faint edges of the darker or the brighter part.
-    faint_high: float = math.inf
-    rounding: float = math.inf  # smallest step between two values; inf if it was not measured
+    noise: float  # standard deviation, estimated from adjacent pixels
+    amplitude: float  # height of the fainter edges; inf if there are no edges
+    faint_low: float  # These two enclose the faint edges of the darker or the brighter part.
+    faint_high: float
+    rounding: float  # smallest step between two values; inf if it was not measured
 
 
 @dataclass(frozen=True, eq=False)

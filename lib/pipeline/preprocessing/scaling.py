@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from lib.pipeline.preprocessing.contrast import ORDINARY_SPAN, measure_contrast
+from lib.pipeline.preprocessing.contrast import MARGIN_GAP, ORDINARY_SPAN, measure_contrast
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
 from lib.runtime.notices import log_once
@@ -29,10 +29,7 @@ _FULL_SPAN = 240 / 255  # Below `ORDINARY_SPAN`, the gain rises smoothly, until 
 _MAX_NOISE = 8 / 255  # The gain never raises the standard deviation of the noise above this.
 _MAX_STEP = 16 / 255  # Consecutive stored values end up at most this far apart.
 _BLANK_SPAN = 16 / 255  # A `value_range` that leaves less of an image gives a warning.
-_FLAT_SPAN = 4 / 255  # If the quartiles span less of the range, the other values are compressed.
-_SCENE_SPAN, _MIN_MARGIN = 32 / 255, 0.05  # So is a margin of this fraction that leaves less of the rest.
 
-_MIN_SIGNAL = 6  # Quartiles that are this many standard deviations of the noise apart show structure.
 _N_ROWS = 32  # are converted at once, because float64 for all pixels would take 50 bytes per pixel
 
 # The curve is linear over the extent of the faint structures, and over a margin at each end. The margin is as
@@ -69,9 +66,9 @@ def scale_image(
     """Map the stored values of an image to RGB between black and white.
 
     Without `value_range`, an image of ordinary contrast keeps the range of its bit depth. Any other image is
-    stretched, so that noise is not amplified much. Only isolated pixels are clipped. The mapping is linear,
-    except that extreme values are compressed if they would hide the other structures. Separate bands
-    are stretched one by one, and values are rounded last.
+    stretched, so that noise is not amplified much. Only isolated pixels and constant margins are clipped. The
+    mapping is linear, except that extreme values are compressed if they would hide the other structures.
+    Separate bands are stretched one by one, and values are rounded last.
 
     Parameters
     ----------
@@ -99,7 +96,7 @@ def scale_image(
         return _map_values(image, [value_range])
     curves = [_choose_curve(image, each) for each in contrast]
     ranges = [_choose_range(image, each, curve) for each, curve in zip(contrast, curves, strict=True)]
-    _report_ranges(image, contrast, ranges, curves)
+    _report_ranges(image, ranges, curves)
     return _map_values(image, ranges, curves)
 
 
@@ -134,11 +131,8 @@ def check_value_range(value_range: ValueRange | None) -> None:
 
 def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
     """Return a curve that compresses extreme values, such as beads or a lamp, that would hide the others."""
-    if not image.is_displayable and (flat := _find_flat_part(contrast)):
-        margin = _MIN_KNEE_MARGIN * (flat[1] - flat[0])
-        return _Curve(flat[0] - margin, flat[1] + margin, margin / 2)
     extent = max(contrast.bulk_high - contrast.bulk_low, contrast.amplitude)
-    span = contrast.high - contrast.low
+    span = contrast.scene_high - contrast.scene_low
     faint = contrast.faint_high - contrast.faint_low
     exceeds_8_bits = span > 255 * contrast.rounding  # Otherwise, the image is treated like its 8-bit copy.
     if exceeds_8_bits and _MIN_HIDING_RATIO * faint < min(extent, span):
@@ -152,31 +146,26 @@ def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
     curve = _Curve(low, high, _TAIL_WIDTH * margin)
     # An image that keeps an ordinary contrast would not be stretched, so it would gain nothing.
     limit = span if image.white is None or image.has_separate_bands else ORDINARY_SPAN * image.white
-    is_reached = contrast.low < low or high < contrast.high
-    return curve if is_reached and curve(contrast.high) - curve(contrast.low) < limit else _LINEAR
-
-
-def _find_flat_part(contrast: Contrast) -> ValueRange | None:
-    """Return the range of the structures that a constant margin or a large bright area would flatten."""
-    span = contrast.high - contrast.low
-    if contrast.margin > _MIN_MARGIN and 0 < contrast.scene_high - contrast.scene_low < _SCENE_SPAN * span:
-        return contrast.scene_low, contrast.scene_high
-    if _SCENE_SPAN * span < contrast.amplitude < math.inf:  # All edges are strong, so the rest is shading.
-        return None
-    if _MIN_SIGNAL * contrast.noise < contrast.upper_quartile - contrast.lower_quartile < _FLAT_SPAN * span:
-        return contrast.lower_quartile, contrast.upper_quartile
-    return None
+    is_reached = contrast.scene_low < low or high < contrast.scene_high
+    return curve if is_reached and curve(contrast.scene_high) - curve(contrast.scene_low) < limit else _LINEAR
 
 
 def _choose_range(image: RawImage, contrast: Contrast, curve: _Curve) -> ValueRange:
     """Return the curved values that become black and white. A gain is the reciprocal of their difference."""
-    low, high = float(curve(contrast.low)), float(curve(contrast.high))
-    span = high - low
+    low, high = float(curve(contrast.scene_low)), float(curve(contrast.scene_high))
+    scene_span = high - low
     is_float = image.colors.dtype.kind == "f"
     step = float(np.finfo(image.colors.dtype).eps) * max(abs(low), abs(high)) if is_float else 1
     white = image.white or _guess_white(contrast, is_float=is_float)
-    if span < step or span == 0:
+    if scene_span < step or scene_span == 0:
         return (0, white) if white else (low, low + abs(low) + 1)
+
+    # A margin is clipped at some distance from the scene, so that the boundary between them remains an edge.
+    ends = contrast.low, contrast.high
+    lowest, highest = curve(np.clip(ends, 0, white) if white else np.array(ends))
+    low = float(np.clip(lowest, low - MARGIN_GAP * scene_span, low))
+    high = float(np.clip(highest, high, high + MARGIN_GAP * scene_span))
+    span = high - low
 
     # Next to a large bright area, the measured noise is mostly that of the area, which is compressed.
     noise_limit = _MAX_NOISE / contrast.noise if contrast.noise and not curve.slope else math.inf
@@ -185,7 +174,7 @@ def _choose_range(image: RawImage, contrast: Contrast, curve: _Curve) -> ValueRa
         darkest = (1 - _FULL_SPAN) / 2
     else:
         if not image.has_separate_bands:
-            gain = min(gain, (ORDINARY_SPAN * white / span) ** 2 / white)
+            gain = min(gain, (ORDINARY_SPAN * white / scene_span) ** 2 / white)
         if gain <= 1 / white:
             return 0, white
         # The unused levels below and above the range shrink in proportion, so a dark background stays dark.
@@ -194,9 +183,9 @@ def _choose_range(image: RawImage, contrast: Contrast, curve: _Curve) -> ValueRa
 
 
 def _guess_white(contrast: Contrast, *, is_float: bool) -> float | None:
-    """Return the largest value of the fewest bits that hold an image; None for negative or larger values."""
+    """Return the largest value of the fewest bits that hold a scene; None for negative or larger values."""
     whites = (1, *_USUAL_WHITES) if is_float else _USUAL_WHITES
-    return next((white for white in whites if contrast.low >= 0 and contrast.high <= white), None)
+    return next((white for white in whites if contrast.scene_low >= 0 and contrast.scene_high <= white), None)
 
 
 def _map_values(image: RawImage, ranges: Sequence[ValueRange], curves: Sequence[_Curve] = ()) -> np.ndarray:
@@ -247,10 +236,8 @@ def _warn_if_blank(image: RawImage, contrast: Sequence[Contrast], value_range: V
         log_once(logger, "blank range", text, black, white, image.name, low, high)
 
 
-def _report_ranges(
-    image: RawImage, contrast: Sequence[Contrast], ranges: Sequence[ValueRange], curves: Sequence[_Curve]
-) -> None:
-    """Log the ranges of the first image that is scaled, and warn if a margin flattens a displayable one."""
+def _report_ranges(image: RawImage, ranges: Sequence[ValueRange], curves: Sequence[_Curve]) -> None:
+    """Log the ranges of the first image that is scaled."""
     # The outputs show a displayable image as it is, so its range needs no explanation.
     level = logging.DEBUG if image.is_displayable else logging.INFO
     if compressed := [f"{each.low:g} to {each.high:g}" for each in curves if each != _LINEAR]:
@@ -260,11 +247,3 @@ def _report_ranges(
         described = ", ".join(f"{black:g} to {white:g}" for black, white in dict.fromkeys(ranges))
         text = "%s: black to white is %s; `value_range` sets another range"
         log_once(logger, ("range", level), text, image.name, described, level=level)
-    for each, (black, white) in zip(contrast, ranges, strict=True):
-        is_flat = 0 < each.scene_high - each.scene_low < _SCENE_SPAN * (white - black)
-        if image.is_displayable and each.margin > _MIN_MARGIN and is_flat:
-            text = (
-                "%s has a large constant area, which leaves little contrast for its other values; if that "
-                "area is a margin, exclude it with `mask`, or set `value_range` %g %g"
-            )
-            log_once(logger, "flat range", text, image.name, each.scene_low, each.scene_high)

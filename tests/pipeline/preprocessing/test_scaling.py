@@ -219,7 +219,7 @@ def test_the_function_like_slic_stretches_despite_hot_pixels():
         (
             np.pad(np.uint16(draw_disks(0, (99, 99))[0][..., 0]) + np.arange(29_000, 29_198, 2), 3),
             None,
-            "are compressed",
+            "black to white is 28",
         ),
     ],
 )
@@ -307,10 +307,13 @@ def test_each_image_of_a_batch_has_its_own_contrast(segmenter):
     assert agreement(labels[1].numpy(), segmenter(DARK, 60).labels) > 0.99
 
 
+LAMP = np.random.default_rng(0).integers(195, 206, (20, 60, 3))  # A constant lamp would count as a margin.
+
+
 def brightness_of_frames(is_lit):
     """Return how bright the same dark pixels become in each frame of a video, in which a lamp may be lit."""
     lit, video = DARK.copy(), VideoContrast()
-    lit[:20, :60] = 200
+    lit[:20, :60] = LAMP
     frames = [video.update(accept_image(lit if each else DARK)) for each in is_lit]
     return [scale_image(frame)[20:].mean() for frame in frames]
 
