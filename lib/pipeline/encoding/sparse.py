@@ -7,7 +7,7 @@ the image puts it in the middle, and thus draws a second boundary next to the tr
 import math
 
 import numpy as np
-from scipy.ndimage import distance_transform_edt, gaussian_filter
+from scipy.ndimage import binary_erosion, distance_transform_edt, gaussian_filter
 
 # The constants were chosen on the training images of NYUv2. Lengths are in cells, and a gap is the mean
 # distance from a cell to the nearest measurement.
@@ -17,6 +17,13 @@ _SPATIAL_SIGMA, _COLOR_SIGMA = 2.5, 45  # of the filter, in gaps and in 8-bit le
 _IMAGE_SIGMA = 0.7  # smoothing of the image, whose noise would otherwise stop the filter
 _PASSES = 0.87, 0.44, 0.22  # The deviations halve from pass to pass, and their squares sum to 1.
 _MIN_FEEDBACK = 1e-3  # The strongest edge of the image lets this fraction of a measurement pass.
+_MIN_DENSE = 0.25  # Measurements are sparse if a smaller fraction of them has only measured neighbors.
+
+
+def is_sparse(is_measured: np.ndarray) -> bool:
+    """Return True if the measurements in a map (h, w) are points or thin lines, as those of LiDAR are."""
+    is_inner = binary_erosion(is_measured, np.ones((3, 3)))
+    return bool(np.count_nonzero(is_inner) < _MIN_DENSE * np.count_nonzero(is_measured))
 
 
 def interpolate_sparse(values: np.ndarray, image: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

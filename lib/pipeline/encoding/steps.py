@@ -15,8 +15,7 @@ from scipy.ndimage import gaussian_filter, maximum_filter, uniform_filter
 from lib.networks.fusion import N_CHANNEL_DESCRIPTORS
 from lib.pipeline.encoding.compression import compress_channel
 from lib.pipeline.encoding.descriptors import Cues, find_repetition, find_slopes
-from lib.pipeline.encoding.sparse import interpolate_sparse
-from lib.pipeline.preprocessing.holes import is_sparse
+from lib.pipeline.encoding.sparse import interpolate_sparse, is_sparse
 from lib.pipeline.preprocessing.resampling import average_blocks, downsample_mask, fill_holes
 from lib.runtime.notices import MISSING_CHANNEL, log_once
 from lib.runtime.pipeline_settings import PipelineSettings
@@ -30,6 +29,7 @@ _FLOOR = 0.1  # of the median slope; keeps the ratio small where the surrounding
 _FLANK = 0.025  # The surroundings count as at least this fraction of the steepest slope within two cells.
 _MIN_RATIO, _HALF_RATIO = 1.5, 8.0  # A step starts at the first ratio, and has strength 0.5 at their sum.
 _REACH = 30.0  # A step fades from the feature within about this distance.
+_HOLE_REACH = 3  # A step counts this far into a hole, because sensors fail along the edges of objects.
 _UNKNOWN_STRENGTH = 0.1  # where sparse measurements leave an area empty
 _NORMAL_GATE = 6.0  # Normals count fully once 0.5 % of the cells have the inverse of this as their strength.
 
@@ -144,6 +144,8 @@ def _describe_channel(
     around = np.maximum(around, _FLANK * maximum_filter(slope, 5))
     excess = np.maximum(slope / (around + _FLOOR * usual) - _MIN_RATIO, 0) / _HALF_RATIO
     strength = excess / (1 + excess)
+    # Inside a hole, the slopes are those of the filling, which would draw stripes into a missing sky.
+    strength *= maximum_filter(np.isfinite(cells), 2 * _HOLE_REACH + 1)
     is_sharp = slope > np.maximum(_MIN_SHARPNESS * uniform_filter(slope, _SHARPNESS_WINDOW), 0.75 * quantum)
     if np.count_nonzero(is_sharp & (strength > _MIN_STRENGTH)) <= _MIN_STEP_CELLS:
         return None

@@ -108,6 +108,34 @@ def test_other_channels_are_not_compressed(values):
     assert compress_channel(values) is values
 
 
+def test_compression_does_not_turn_rounding_into_steps():
+    disparity = np.rint(np.where(DISK, 250, 1 + np.maximum(ROWS - 60, 0) ** 2 / 300))
+    edges = describe(disparity).edges
+    assert edges[:, :50].max() < 0.1 < 0.4 < edges.max()
+
+
+def test_compression_does_not_let_the_texture_of_flat_ground_hide_the_step_on_a_roof():
+    fine, coarse = np.random.default_rng(0).normal(size=(2, *SHAPE))
+    grass = 1 + 0.04 * gaussian_filter(coarse, 1)
+    heights = np.where(DISK, 100 + (COLS > 170), grass) + 0.002 * fine
+    assert describe(heights).edges[45:65, 82:88].max() > 0.4
+
+
+@pytest.mark.parametrize("missing", [np.nan, np.inf])
+def test_a_filled_hole_has_no_steps(missing):
+    skyline = 120 - np.abs(COLS - 160)
+    depth = np.where(skyline > ROWS, missing, np.where(COLS < 160, 8, 40) + COLS / 999)
+    edges = describe(depth).edges
+    assert edges[(skyline - 20 > ROWS)[::2, ::2]].max() == 0
+    assert edges.max() > 0.4
+
+
+def test_a_step_remains_in_the_thin_hole_along_it():
+    is_shadow = np.abs(np.hypot(ROWS - 110, COLS - 170) - 45) < 3
+    edges = describe(np.where(is_shadow, np.nan, DEPTH)).edges
+    assert np.median(edges[is_shadow[::2, ::2]]) > 0.4
+
+
 def test_the_steps_of_sparse_depth_follow_the_image():
     depth = np.float32(np.where(ROWS % 24 == 1, np.where(ROWS < 100, 2, 4) + COLS / 999, np.nan))[..., None]
     image = np.uint8(np.dstack([50 + 150 * (ROWS >= 100)] * 3))[::2, ::2]

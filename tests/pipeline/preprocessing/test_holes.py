@@ -1,4 +1,4 @@
-"""The wide areas of a marker are surfaces, and its thin areas are holes."""
+"""All areas of a sensor's marker are holes, and the wide areas of a clean marker are surfaces."""
 
 import logging
 
@@ -38,8 +38,9 @@ def find_holes(values, missing=None):
 def test_one_rule_serves_all_types_and_both_ends(dtype, unit, marker):
     values = np.where(SKY | THIN, marker, unit * DEPTH).astype(dtype)
     given = values.copy()
-    np.testing.assert_array_equal(find_holes(values), THIN)
+    np.testing.assert_array_equal(find_holes(values), SKY | THIN)
     np.testing.assert_array_equal(find_holes(values, missing=marker), SKY | THIN)
+    assert not find_holes(np.where(SKY, marker, unit * DEPTH).astype(dtype)).any()
     assert not find_holes(values, missing=-7777).any()
     np.testing.assert_array_equal(values, given)
 
@@ -61,6 +62,33 @@ def test_further_markers(values):
 @pytest.mark.parametrize("is_measured", [ROWS % 25 == 13, (ROWS > 50) & (RNG.random(SHAPE) < 0.02)])
 def test_everything_between_sparse_measurements_is_a_hole(is_measured):
     np.testing.assert_array_equal(find_holes(np.where(is_measured, DEPTH, 0)), ~is_measured)
+
+
+@pytest.mark.parametrize("marker", [0, 400])
+@pytest.mark.parametrize("period", [2, 3, 4, 8])
+def test_no_lattice_escapes_the_search_for_a_marker(period, marker):
+    for offset in range(period):
+        rows, cols = ROWS % period == offset, COLS % period == offset
+        for lattice in (rows, cols, rows & cols, rows | cols):
+            for is_hole in (lattice, ~lattice):
+                np.testing.assert_array_equal(find_holes(np.where(is_hole, marker, DEPTH)), is_hole)
+
+
+@pytest.mark.parametrize(
+    "is_hole",
+    [
+        pytest.param((ROWS % 40 == 5) | (COLS % 40 == 5) | (COLS < 36), id="coarse grid and blind band"),
+        pytest.param((ROWS % 20 >= 5) | (COLS % 20 >= 5), id="points of 5x5 pixels"),
+        pytest.param(gaussian_filter(np.random.default_rng(1).normal(size=SHAPE), 2) < 0.04, id="semi-dense"),
+    ],
+)
+def test_the_wide_areas_of_a_sensor_are_holes(is_hole):
+    np.testing.assert_array_equal(find_holes(np.where(is_hole, 0, DEPTH)), is_hole)
+
+
+def test_a_clean_sky_with_a_jagged_outline_is_a_surface():
+    is_sky = np.random.default_rng(0).integers(28, 32, SHAPE[1]) > ROWS
+    assert not find_holes(np.where(is_sky, 0, DEPTH)).any()
 
 
 def test_a_small_blob_is_a_hole_at_a_low_resolution():
