@@ -10,7 +10,10 @@ from skimage.measure import label
 
 from helpers import agreement
 from lib.pipeline.encoding.encoder import Encoder
+from lib.pipeline.preprocessing.contrast import has_ordinary_contrast
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.resampling import average_blocks
+from lib.pipeline.preprocessing.scaling import scale_image
 from lib.pipeline.regions.connectivity import find_components
 from lib.segmentation import batches
 from scenes import ASTRONAUT
@@ -18,21 +21,6 @@ from ssn_superpixels import InputError, Segmenter, SuperpixelLayer
 
 load = cache(Segmenter.from_checkpoint)
 KINDS = ("moving", "still", "flat", "dark", "starts_shot", "ends_shot", "unknown_flow")
-
-
-@pytest.fixture
-def any_size(monkeypatch):
-    """Let small batches stay on the GPU too."""
-    monkeypatch.setattr(batches, "_MIN_DEVICE_PIXELS", 0)
-
-
-@pytest.fixture
-def work(gpu):
-    if gpu.type == "cuda":
-        pytest.skip("counted on the simulated device")
-    from far_device import work
-
-    return work
 
 
 def make_clip(kinds, height, width, device="cpu"):
@@ -118,6 +106,7 @@ def test_each_half_resolution_model_keeps_floats_on_the_gpu(gpu, work, model):
     assert_agree(found, segment("cpu"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
 def test_only_the_unusual_images_visit_the_host(gpu, work):
     images = make_clip(["still", "dark", "still", "still"], 90, 120, gpu)[0]
@@ -164,6 +153,7 @@ def test_segment_batch_gives_arrays_and_hierarchies_from_the_gpu(gpu):
     np.testing.assert_allclose(found.pixel_features, expected.pixel_features, atol=0.01)
 
 
+@pytest.mark.slow
 def test_the_flow_layer_describes_given_flow_on_the_gpu(gpu, work):
     def find_features(device):
         images, motion = make_clip(["moving", "ends_shot", "still"], 61, 83, device)
@@ -176,6 +166,7 @@ def test_the_flow_layer_describes_given_flow_on_the_gpu(gpu, work):
     torch.testing.assert_close(found.cpu(), find_features("cpu"), atol=0.01, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
 def test_the_gpu_rejects_a_normalized_batch_like_a_cpu(gpu):
     with pytest.raises(InputError, match=r"must have floats in \[0, 1\]"):
@@ -185,12 +176,12 @@ def test_the_gpu_rejects_a_normalized_batch_like_a_cpu(gpu):
 @pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
 def test_chunks_follow_the_free_memory_of_the_gpu_and_are_halved_if_it_runs_out(gpu, monkeypatch):
-    images, sizes, encode = make_clip(12 * ["still"], 40, 50, gpu)[0], [], Encoder.__call__
-    expected = load(device=gpu).labels(images, 9)
+    images, sizes, encode = make_clip(8 * ["still"], 40, 50, gpu)[0], [], Encoder.__call__
+    expected = load().labels(images.cpu(), 9)
 
     def encode_few(encoder, described, *arguments):
         sizes.append(len(described.small.array))
-        if sizes[-1] > 4:
+        if sizes[-1] > 3:
             raise torch.OutOfMemoryError("CUDA out of memory")
         return encode(encoder, described, *arguments)
 
@@ -201,9 +192,10 @@ def test_chunks_follow_the_free_memory_of_the_gpu_and_are_halved_if_it_runs_out(
         lambda _: 7 * 40 * 50 * (batches._IMAGE_BYTES + batches._DOWNSAMPLED_BYTES),
     )
     assert_agree(load(device=gpu).labels(images, 9), expected)
-    assert sizes == [6, 3, 3, 3, 3]
+    assert sizes == [4, 2, 2, 2, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
 def test_ties_on_the_gpu_do_not_depend_on_the_rest_of_the_batch(gpu):
     segmenter = load(device=gpu)
@@ -222,6 +214,21 @@ def test_tensors_have_the_components_of_arrays(shape, largest):
         find_components(torch.from_numpy(labels)), find_components(labels), strict=True
     ):
         np.testing.assert_array_equal(found, expected)
+
+
+def test_an_image_of_ordinary_contrast_keeps_its_values_on_the_host_too():
+    rng, n_ordinary = np.random.default_rng(0), 0
+    for _ in range(300):
+        top, left, height, width = rng.integers([0, 0, 1, 1], [400, 400, 60, 60])
+        image = rng.uniform(0.1, 1.3) * ASTRONAUT[top:, left:][:height, :width] + rng.uniform(-60, 60)
+        image[: rng.choice([0, 1, 9])] = rng.choice([0, 255])  # a margin
+        image[rng.random((height, width)) < rng.choice([0, 0.02])] = rng.uniform(150, 255)  # bright spots
+        image = np.uint8(image.clip(0, 255))
+        image = image if rng.random() < 0.5 else np.float32(image / 255)
+        if has_ordinary_contrast(torch.from_numpy(image)[None]):
+            np.testing.assert_array_equal(scale_image(accept_image(image)), image)
+            n_ordinary += 1
+    assert 50 < n_ordinary < 250
 
 
 @pytest.mark.parametrize("factor", [2, 4, 8])

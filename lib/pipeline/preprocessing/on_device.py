@@ -3,6 +3,7 @@
 These functions only recognize the usual inputs. For all others, the host decides, and words any error.
 """
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -12,7 +13,7 @@ from lib.pipeline.preprocessing.flow import join_directions, mark_unknown
 from lib.pipeline.preprocessing.image import Neighbors, Picture
 from lib.pipeline.preprocessing.overshoot import ROUNDING, is_overshoot, measure_overshoot
 from lib.pipeline.preprocessing.resampling import crop_padding
-from lib.pipeline.preprocessing.scaling import ValueRange, to_uint8
+from lib.pipeline.preprocessing.scaling import ValueRange, check_value_range, to_uint8
 from lib.runtime.device import to_device
 
 
@@ -28,20 +29,23 @@ def accept_tensors(
     nothing = None, [False] * len(images)
     if batch.keys() - {"image", "flow", "neighbors"} or not isinstance(images, Tensor) or images.numel() == 0:
         return nothing
-    is_displayable = images.is_floating_point() or (images.dtype == torch.uint8 and value_range is None)
-    if not (is_displayable and _match(neighbors, images)):
+    ranges = check_value_range(value_range)
+    is_displayable = images.is_floating_point() or (images.dtype == torch.uint8 and not ranges)
+    if len(ranges) > images.shape[1] or not (is_displayable and _match(neighbors, images)):
         return nothing
     if needs_flow or len(batch) > 1:
         flow = _accept_flow(batch.get("flow"), images.shape[2:], device)
         if flow is None:
             return nothing
 
-    array, is_ordinary = _accept_colors(images, value_range, device)
-    if value_range is None:
+    array, is_ordinary = _accept_colors(images, ranges, device)
+    if ranges:  # If the range suits no image, the host checks whether it leaves the first one blank.
+        is_ordinary[0] &= has_ordinary_contrast(array).any()
+    else:
         is_ordinary &= has_ordinary_contrast(array)
     frames = []
     for each in neighbors:  # They are scaled like the image, so their own contrast does not matter.
-        frame, is_valid = (None, True) if each is None else _accept_colors(each, value_range, device)
+        frame, is_valid = (None, True) if each is None else _accept_colors(each, ranges, device)
         frames.append(None if frame is None else to_uint8(frame))
         is_ordinary &= is_valid
     return Picture(array, flow=flow, neighbors=Neighbors(*frames)), is_ordinary.tolist()
@@ -56,22 +60,18 @@ def _match(neighbors: object, images: Tensor) -> bool:
     )
 
 
-def _accept_colors(
-    images: Tensor, value_range: ValueRange | None, device: torch.device
-) -> tuple[Tensor, Tensor]:
+def _accept_colors(images: Tensor, ranges: list[ValueRange], device: torch.device) -> tuple[Tensor, Tensor]:
     """Return images (B, C, H, W) as RGB (B, H, W, 3), uint8 or in [0, 1], and which are valid, (B,)."""
     images = to_device(images.detach(), device)
     is_valid = torch.ones(len(images), dtype=torch.bool, device=device)
-    if images.shape[1] == 2 or images.shape[1] == 4:  # `check_batch` has found the alpha channel opaque.
+    if images.shape[1] in (2, 4):  # `check_batch` has found the alpha channel opaque.
         images = images[:, :-1]
     if images.is_floating_point():
         images = images.float()
         low, high = images.amin(dim=(1, 2, 3)), images.amax(dim=(1, 2, 3))
         is_valid = (low + high).isfinite()
-        if value_range is not None:
-            black, white = to_device(
-                torch.tensor(value_range, dtype=torch.float64, device="cpu"), device
-            ).view(2, -1, 1, 1)
+        if ranges:
+            black, white = to_device(np.array(ranges), device).T[..., None, None]
             images = ((images - black) / (white - black)).float()
         elif ((low < -ROUNDING) | (high > 1 + ROUNDING)).any():
             measures = torch.stack(measure_overshoot(images), dim=1).tolist()

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from lib.pipeline.arrays import Array, cast
+from lib.pipeline.arrays import Array, as_array, cast
 from lib.pipeline.preprocessing.contrast import MARGIN_GAP, ORDINARY_SPAN, measure_contrast
 from lib.pipeline.preprocessing.raw_image import Contrast, RawImage
 from lib.runtime.errors import InputError
@@ -20,7 +20,7 @@ from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
-ValueRange = tuple[float, float]  # values that become black and white
+ValueRange = tuple[Any, Any]  # values that become black and white: two numbers, or two for each channel
 AS_GIVEN = (0, 255)  # leaves an 8-bit image as it is, such as one that is already scaled
 
 _USUAL_WHITES = tuple(2**n_bits - 1 for n_bits in (8, 10, 12, 14, 16))  # of sensors and encoders
@@ -77,7 +77,7 @@ def scale_image(
         The stored values. Nodata and transparent pixels do not affect the mapping.
     mask : ndarray, shape (H, W), bool, optional
         Only the pixels inside it affect the mapping.
-    value_range : pair of float, optional
+    value_range : pair of float, or pair of array-like of shape (3,), optional
         Values that become black and white. A warning says if they leave the image blank.
 
     Returns
@@ -86,15 +86,17 @@ def scale_image(
         uint8, or float32 in [0, 1] for an array of such floats. Nodata pixels are gray, and transparent
         pixels are white. The result may be `image.colors` itself.
     """
-    check_value_range(value_range)
-    if value_range is not None and tuple(value_range) == (0, image.white):
-        return _map_values(image, [value_range])
+    given = check_value_range(value_range)
+    if len(given) > image.colors.shape[2]:
+        raise InputError(f"has values for three channels, but {image.name} is gray", parameter="value_range")
+    if given == [(0, image.white)]:
+        return _map_values(image, given)
     contrast = image.contrast or measure_contrast(image, mask)
     if not contrast:
-        return _map_values(image, [value_range or (0, image.white or 1)])
-    if value_range is not None and not _is_for_other_bits(image, contrast, value_range):
-        _warn_if_blank(image, contrast, value_range)
-        return _map_values(image, [value_range])
+        return _map_values(image, given or [(0, image.white or 1)])
+    if given and not _is_for_other_bits(image, contrast, widest := (np.min(given), np.max(given))):
+        _warn_if_blank(image, contrast, widest)
+        return _map_values(image, given)
     curves = [_choose_curve(image, each) for each in contrast]
     ranges = [_choose_range(image, each, curve) for each, curve in zip(contrast, curves, strict=True)]
     _report_ranges(image, ranges, curves)
@@ -122,12 +124,23 @@ def to_uint8(image_rgb: Array) -> Array:
     return image_rgb if image_rgb.itemsize == 1 else cast((255 * image_rgb).round(), "uint8")
 
 
-def check_value_range(value_range: ValueRange | None) -> None:
-    """Raise an InputError unless a range is None or two finite numbers in ascending order."""
-    low, high = (0, 1) if value_range is None else value_range
-    if not -math.inf < low < high < math.inf:
-        text = f"{low:g} {high:g}: expected two finite numbers, the lower one first"
+def check_value_range(value_range: ValueRange | None) -> list[ValueRange]:
+    """Return one range for all channels, or one for each, or none. Raise an InputError if it is wrong."""
+    if value_range is None:
+        return []
+    try:
+        rows = [as_array(each).astype(np.float64).ravel() for each in value_range]
+        ranges = np.stack(np.broadcast_arrays(*rows), axis=1 if len(rows) == 2 else 0)
+    except TypeError, ValueError:
+        ranges = np.empty(0)
+    if ranges.shape not in ((1, 2), (3, 2)):
+        text = "must be the values of black and white, for all channels or for each of three"
         raise InputError(text, parameter="value_range")
+    for low, high in ranges:
+        if not -math.inf < low < high < math.inf:
+            text = f"{low:g} {high:g}: expected two finite numbers, the lower one first"
+            raise InputError(text, parameter="value_range")
+    return list(map(tuple, ranges.tolist()))
 
 
 def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
