@@ -33,6 +33,7 @@ from lib.segmenter import Segmenter
 EXAMPLES = ("%(prog)s --camvid_root CamVid",)
 
 MODELS = ("fast", "accurate")
+TUNING_STEP = 3  # The validation frames are consecutive, so SLIC is tuned on a part of them.
 N_HIDDEN, N_LAYERS, DROPOUT = 128, 2, 0.2
 
 Method = Callable[[np.ndarray], np.ndarray]  # maps an image (H, W, 3) to its labels (H, W)
@@ -86,7 +87,7 @@ def list_methods(val: Split, counts: Sequence[int]) -> dict[str, Method]:
     """Return each method at each number of nodes, after tuning SLIC."""
     annotations = np.where(val.targets == VOID, VOID_LABEL, val.targets.int())
     frames = zip(val.images.movedim(1, -1).numpy(), annotations, strict=True)
-    images = [SegmentedImage("frame", image, [annotation]) for image, annotation in frames]
+    images = [SegmentedImage("frame", image, [annotation]) for image, annotation in frames][::TUNING_STEP]
     segmenters = {name: Segmenter.from_checkpoint(name) for name in MODELS}
     methods: dict[str, Method] = {}
     for count in counts:
