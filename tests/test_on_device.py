@@ -108,6 +108,18 @@ def test_each_half_resolution_model_keeps_floats_on_the_gpu(gpu, work, model):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
+def test_flow_as_extra_channels_stays_on_the_gpu(gpu, work):
+    images, motion = make_clip(2 * ["moving"], 40, 50)
+    channels = torch.cat([each.flip(1) for each in motion["flow"]], dim=1)
+    segmenter, inputs = load("fast_flow", device=gpu), (images.to(gpu), channels.to(gpu))
+    work.clear()
+    found = segmenter.labels(inputs[0], 9, extra=inputs[1])
+    assert work["bytes"] < 1000
+    assert_agree(found, load("fast_flow").labels(images, 9, flow=motion["flow"]))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("any_size")
 def test_only_the_unusual_images_visit_the_host(gpu, work):
     images = make_clip(["still", "dark", "still", "still"], 90, 120, gpu)[0]
     segmenter = load(device=gpu, reduce=2)

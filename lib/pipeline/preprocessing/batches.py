@@ -138,12 +138,13 @@ def stack_pictures(pictures: Sequence[Picture], device: torch.device | None = No
     array, extra, flow = (
         join([getattr(each, name) for each in pictures]) for name in ("array", "extra", "flow")
     )
-    is_scaled = any(each.shown is not None and each.shown is not each.array for each in pictures)
+    shown = [each.array if each.shown is None else each.shown for each in pictures]
+    is_scaled = any(pixels is not each.array for pixels, each in zip(shown, pictures, strict=True))
     exists = np.array([[frame is not None for frame in each.neighbors] for each in pictures])
     return Picture(
         *(array, extra, flow),
         repetition=pictures[0].repetition,
-        shown=join([each.original_rgb for each in pictures]) if is_scaled else None,
+        shown=join(shown) if is_scaled else None,
         neighbors=Neighbors(*map(join, zip(*(each.neighbors for each in pictures), strict=True))),
         has_neighbors=convert(exists, array) if exists.any() else None,
     )

@@ -14,6 +14,7 @@ from lib.pipeline.preprocessing.image import Neighbors, Picture
 from lib.pipeline.preprocessing.overshoot import ROUNDING, is_overshoot, measure_overshoot
 from lib.pipeline.preprocessing.resampling import crop_padding
 from lib.pipeline.preprocessing.scaling import ValueRange, check_value_range, to_uint8
+from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.device import to_device
 
 
@@ -25,6 +26,11 @@ def accept_tensors(
     An ordinary image has the values that `Segmenter.prepare` would give it. No image is ordinary if the batch
     has other inputs, or another layout.
     """
+    if needs_flow and batch.keys() == {"image", "extra"} and _has_flow_channels(batch["extra"]):
+        batch = {
+            "image": batch["image"],
+            "flow": tuple(each.flip(1) for each in batch["extra"].chunk(2, dim=1)),
+        }
     images, flow, neighbors = batch["image"], None, batch.get("neighbors", (None, None))
     nothing = None, [False] * len(images)
     if batch.keys() - {"image", "flow", "neighbors"} or not isinstance(images, Tensor) or images.numel() == 0:
@@ -51,6 +57,10 @@ def accept_tensors(
     return Picture(array, flow=flow, neighbors=Neighbors(*frames)), is_ordinary.tolist()
 
 
+def _has_flow_channels(extra: object) -> bool:
+    return isinstance(extra, Tensor) and extra.ndim == 4 and extra.shape[1] == N_FLOW_CHANNELS
+
+
 def _match(neighbors: object, images: Tensor) -> bool:
     """Return True for a pair whose entries are None, or tensors like the images."""
     return (isinstance(neighbors, tuple) and len(neighbors) == 2) and all(
@@ -75,9 +85,7 @@ def _accept_colors(images: Tensor, ranges: list[ValueRange], device: torch.devic
             images = ((images - black) / (white - black)).float()
         elif ((low < -ROUNDING) | (high > 1 + ROUNDING)).any():
             measures = torch.stack(measure_overshoot(images), dim=1).tolist()
-            is_valid = to_device(
-                torch.tensor([is_overshoot(*each) for each in measures], device="cpu"), device
-            )
+            is_valid = to_device(np.array([is_overshoot(*each) for each in measures]), device)
         images = images.nan_to_num().clamp_(0, 1)
     return images.expand(-1, 3, -1, -1).movedim(1, -1), is_valid
 
