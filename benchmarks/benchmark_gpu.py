@@ -63,7 +63,8 @@ def measure_batches(model: str, device: torch.device, shape: tuple[int, int], si
 
     expected = on_cpu.labels(frames[:N_COMPARED], N_SPIXELS, **make_inputs(frames[:N_COMPARED]))
     for size in sizes:
-        batch, seconds = frames[:size].to(device), []
+        batch = frames[:size].to(device)
+        seconds: list[float] = []
         inputs = make_inputs(batch)
         while len(seconds) < 2 or sum(seconds[1:]) < MIN_SECONDS:  # The first call warms up.
             start = time.perf_counter()

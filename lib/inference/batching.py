@@ -26,7 +26,7 @@ class Task(NamedTuple):
     superpixels: Superpixels | None = None
 
 
-def choose_batch_size(segmenter: Segmenter, request: Request, shape: tuple[int, int], n_images: int) -> int:
+def choose_batch_size(segmenter: Segmenter, request: Request, shape: tuple[int, ...], n_images: int) -> int:
     """Return how many of some images (H, W) form a batch; 0 if each one should run alone."""
     size = min(n_images, max(1, _MAX_PIXELS // math.prod(shape)))
     with suppress(InputError):  # Each image reports this error itself.

@@ -56,6 +56,7 @@ def drop_other_shots(picture: Picture, given_flow: Flow, model: SuperpixelModel)
 
 def _find_shot_changes(picture: Picture) -> list[list[bool]]:
     """Return for the previous and the following neighbor of each frame whether it belongs to another shot."""
+    assert picture.flow is not None
     step, inside = choose_step(picture.shape), None if picture.mask is None else picture.mask[..., None]
 
     def as_tensor(maps: Array) -> Tensor:

@@ -33,7 +33,7 @@ _MAX_DEVICE_PIXELS = 2**24  # keeps every tensor of a chunk below the 2 ** 31 en
 _IMAGE_BYTES, _DOWNSAMPLED_BYTES, _HEAD_BYTES = 150, 1500, 4000
 
 
-def count_on_device(stages: Stages, n_images: int, shape: tuple[int, int], request: Request) -> int:
+def count_on_device(stages: Stages, n_images: int, shape: tuple[int, ...], request: Request) -> int:
     """Return how many plain images (H, W) of a batch run at once as tensors; 0 if the batch needs arrays."""
     device, needs_arrays = (
         stages.encoder.device,

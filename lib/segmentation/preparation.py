@@ -39,7 +39,7 @@ def prepare_image(
     else:
         raw = accept_image(image, value_range, maps.get("mask"))
         inputs = Inputs(raw, value_range=value_range, **maps)
-    if may_be_empty and inputs.mask is not None and not inputs.inside.any():
+    if may_be_empty and inputs.mask is not None and not np.any(inputs.inside):
         return Picture(show_image(inputs.image, value_range), mask=inputs.inside)
     if inputs.image.has_data is not None and not inputs.image.has_data.any():
         raise InputError(f"{inputs.image.name} has no unmasked pixel")

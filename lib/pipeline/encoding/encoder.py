@@ -173,23 +173,25 @@ class Encoder:
         def like_picture(maps: Tensor | None) -> Array | None:
             return None if maps is None else convert(maps if small.is_batch else maps[0], small.array)
 
-        if encoding.boundaries is not None and not encoding.boundaries.sum().isfinite():
+        contours, boundaries = (
+            None if maps is None else maps[:, 0].contiguous()
+            for maps in (encoding.contours, encoding.boundaries)
+        )
+        if boundaries is not None and not boundaries.sum().isfinite():
             raise InputError("the fusion network gives NaN; check its weights and the extra channels")
         if encoding.extra_contours is not None:
             guidance = guidance.with_cues(Cues(None, None, encoding.extra_contours[:, 0], factor=1))
         has_adapted_head = self.model.has_adapted_head and plan.with_head
         return PixelMaps(
             *(whole, picture, small, plan, *_join_groups(encoding.features, given, plan)),
-            contours=like_picture(encoding.contours[:, 0].contiguous()) if plan.with_contours else None,
+            contours=like_picture(contours) if plan.with_contours else None,
             extra_contours=like_picture(guidance.contours()) if plan.with_contours else None,
             merge_features=like_picture(guidance.merge_features()),
             steps=like_picture(guidance.steps()),
             is_guided=bool(guidance.cues),
             embedding=encoding.embedding,
             extra_weight=1.0 if encoding.extra_contours is None else self.weight,
-            predicted_boundaries=like_picture(
-                None if encoding.boundaries is None else encoding.boundaries[:, 0]
-            ),
+            predicted_boundaries=like_picture(boundaries),
             head_embedding=encoding.features["head"] / Head.EMBEDDING_WEIGHT if has_adapted_head else None,
             context=context,
         )

@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -108,7 +108,8 @@ def describe_channels(
         their channels hold no information, as in a still scene or for a constant depth.
     """
     n_images, skipped = len(small.array) if small.is_batch else 1, inputs.kind if inputs.is_raw else None
-    motion = descriptors = steps = [None] * n_images
+    nothing: list[Any] = [None] * n_images
+    motion = descriptors = steps = nothing
     if weight > 0 and small.flow is not None and skipped != "flow":
         motion, descriptors = _describe_motion(small, settings, inputs, device)
     if weight > 0 and picture.extra is not None and skipped != "extra":
@@ -149,7 +150,8 @@ def _describe_motion(
     motion = describe_flow(batch.flow)
     is_described = ~motion.is_still & inputs.is_flow
     is_described, has_cues = torch.stack([is_described, motion.has_objects & ~is_described]).tolist()
-    cues = descriptors = [None] * len(has_cues)
+    nothing: list[Any] = [None] * len(has_cues)
+    cues = descriptors = nothing
     if any(has_cues):
         cues = [
             each if is_used else None for each, is_used in zip(motion.cues(settings), has_cues, strict=True)

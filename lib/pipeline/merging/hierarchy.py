@@ -90,6 +90,7 @@ class Hierarchy:
         refined, leaves = (
             None if each is None else as_array(cast(each, "int32")) for each in (self._refined, self._leaves)
         )
+        assert refined is not None
         for idx, (regions, graph) in enumerate(self._graph.split()):
             own_leaves = None if leaves is None else leaves[idx] - regions.start
             yield _prepare_upsampling(

@@ -121,7 +121,7 @@ def show_image(image: RawImage, value_range: ValueRange | None = None) -> np.nda
 
 def to_uint8(image_rgb: Array) -> Array:
     """Return a result of `scale_image` as uint8."""
-    return image_rgb if image_rgb.itemsize == 1 else cast((255 * image_rgb).round(), "uint8")
+    return image_rgb if image_rgb.itemsize == 1 else cast((image_rgb * 255).round(), "uint8")
 
 
 def check_value_range(value_range: ValueRange | None) -> list[ValueRange]:
