@@ -61,9 +61,9 @@ def test_an_image_of_ordinary_contrast_keeps_its_values_inside_a_margin():
 
 
 def test_tiles_may_lie_partly_or_entirely_in_a_margin():
-    tiles = [
-        accept_image(np.uint8(np.where(width > COLS, 255, 8 + SCENE))) for width in (0, 80, 155, 160, 160)
-    ]
+    # The fourth tile has so little of the scene that its sample misses it.
+    margins = COLS < 0, COLS < 80, COLS < 155, ROWS < 95, COLS >= 0
+    tiles = [accept_image(np.uint8(np.where(each, 255, 8 + SCENE))) for each in margins]
     contrast = join_contrasts(map(measure_contrast, tiles))
     first, *_, last = (scale_image(replace(tile, contrast=contrast))[..., 0] for tile in tiles)
     assert contrast_of(first, COLS >= 0) > 40
