@@ -5,6 +5,7 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable
+from functools import reduce
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,6 +13,7 @@ import numpy as np
 
 from demo.clicks import CUT_OUT, Click, FoundObjects, Marks, View
 from demo.downloads import MAX_MASK_OBJECTS, read_archive, write_archive
+from demo.drawing import mask_palette
 from demo.notices import collect_warnings
 from demo.objects import edit_video
 from demo.segmenting import RecentSuperpixels
@@ -21,7 +23,7 @@ from lib.files.images import read_image_shape
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
 from lib.video.annotation.corrections import propagate_edits, search_objects
-from lib.video.annotation.mask_folder import MaskFolder
+from lib.video.annotation.mask_folder import MaskFolder, choose_format
 from lib.video.annotation.source import VideoSource
 from lib.video.annotation.state import State
 from lib.video.annotation.storage import read_state, write_state
@@ -156,7 +158,8 @@ class AnnotatedVideo:
         folder = Path(tempfile.mkdtemp(dir=self._folder))
         with collect_warnings() as warnings:
             state = propagate_edits(state, self._load_model(weights, device), progress)
-            write_state(state, MaskFolder(folder, self._video), {}, progress)
+            stored = choose_format(state.highest_label)._replace(colors=mask_palette(np.arange(255)))
+            write_state(state, MaskFolder(folder, self._video), stored, {}, progress)
         with self._lock:
             self._seen |= _take_later(self._states, marks)
             self._states[clicks] = state
@@ -183,6 +186,7 @@ class AnnotatedVideo:
                 state = read_state(folder, self._video)
             except InputError as error:
                 raise InputError(str(error).replace(str(folder), archive.name)) from error
+        state = reduce(State.remove, state.objects.keys() - state.shown_objects, state)
         if not state.objects or max(state.objects) > MAX_MASK_OBJECTS:
             raise InputError(f"{archive.name} must hold objects with labels from 1 to {MAX_MASK_OBJECTS}.")
         click = Click(0, 0, CUT_OUT, "", View(0, 0, *self.shape), settings, found=FoundObjects(loaded=state))

@@ -30,6 +30,11 @@ def as_segmented(regions: Superpixels) -> Superpixels:
     return replace(regions, image_rgb=np.where(is_inside, regions.hierarchy.image_rgb, regions.image_rgb))
 
 
+def mask_palette(objects: np.ndarray) -> np.ndarray:
+    """Return black for the background, and the colors of some objects on the page, (N + 1, 3) uint8."""
+    return np.pad(label_colors(objects).astype(np.uint8), ((1, 0), (0, 0)))
+
+
 def resize_view(image_rgb: np.ndarray, view: View) -> Image.Image:
     """Return a view of an image (H, W, 3) at the size of the visualization."""
     return Image.fromarray(image_rgb[view.pixels]).resize(view.shown_size, reducing_gap=2)

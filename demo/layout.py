@@ -29,6 +29,7 @@ STYLE = """
 #objects input { padding-right: 24px; text-overflow: ellipsis; }
 .gradio-container { --block-info-text-color: var(--body-text-color); }
 button.primary { color: black; }
+.row:has(#frame) > button { min-width: min-content !important; }
 #progress progress { width: 100%; }
 .result img { touch-action: pinch-zoom; user-select: none; }
 .trail { position: fixed; inset: 0; width: 100%; height: 100%; z-index: 1000; pointer-events: none; }

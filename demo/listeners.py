@@ -32,6 +32,7 @@ _NOTE_CHOSEN_INPUT = f"""(channels) => {{
 }}"""
 # `unsaved.js` compares these with `Page._describe_request`, so that no download lags behind the widgets.
 _NOTE_CHOICES = "(...values) => { window.choices = values.map((value) => value?.path ?? value ?? null); }"
+_EMPTY = "empty"  # Under this key, an edit gets the names of the objects without pixels.
 # The progress indicator would cover the visualization and take clicks.
 _OPTIONS = {"queue": False, "preprocess": False, "show_progress": "hidden", "trigger_mode": "always_last"}
 
@@ -104,7 +105,9 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
 
     def connect(name: str, trigger: Any, edit: Callable[[Marks, Values], Marks]) -> None:
         def apply(visitor: Visitor, values: Values) -> Values:
-            return page.edit(visitor, values, lambda marks: edit(marks, values))
+            return page.edit(
+                visitor, values, lambda marks: edit(marks, values | {_EMPTY: visitor.list_empty(marks)})
+            )
 
         in_order(name, trigger, apply, edited)
 
@@ -112,7 +115,7 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     connect("open_image", widgets.image.change, lambda marks, _: marks)
     connect("open_video", widgets.video.change, lambda marks, _: marks)
     connect("new_object", widgets.new_object.click, lambda marks, _: marks.new_object())
-    connect("delete", widgets.delete.click, lambda marks, _: marks.delete())
+    connect("delete", widgets.delete.click, lambda marks, values: marks.delete(values[_EMPTY]))
     connect("merge", widgets.merge.click, lambda marks, values: marks.merge(values[widgets.target]))
     connect("undo", widgets.undo.click, lambda marks, _: marks.step_back())
     connect("redo", widgets.redo.click, lambda marks, _: marks.redo())
@@ -122,7 +125,9 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     connect(
         "choose", widgets.current.input, lambda marks, values: marks._replace(name=values[widgets.current])
     )
-    connect("rename", widgets.name.blur, lambda marks, values: marks.rename(values[widgets.name]))
+    connect(
+        "rename", widgets.name.blur, lambda marks, values: marks.rename(values[widgets.name], values[_EMPTY])
+    )
 
     # The propagation starts after the earlier edits. It has its own lock, so that clicks do not wait for it.
     running = [widgets.propagate, widgets.find, widgets.load, widgets.cancel, widgets.progress, widgets.timer]
@@ -136,8 +141,7 @@ def _connect_edits(page: VideoPage, listen: Callable[..., Any]) -> None:
     starts["_after_loading"] = in_order("add_saved_objects", loaded.then, page.add_objects, edited)
     for suffix, before in starts.items():
         ended = listen(before.then, page.propagate, sources, [], video_lock, api_name=f"propagate{suffix}")
-        outputs = [*running, widgets.revision]
-        listen(ended.then, page.finish_propagation, [], outputs, api_name=f"finish_propagation{suffix}")
+        in_order(f"finish_propagation{suffix}", ended.then, page.finish_propagation, [*running, *edited])
     listen(widgets.timer.tick, page.show_progress, [widgets.video], [widgets.progress])
     listen(widgets.cancel.click, page.cancel_propagation, [widgets.video], [])
 
@@ -162,7 +166,7 @@ def _connect_drawing(app: Any, page: VideoPage, listen: Callable[..., Any]) -> N
     triggers = [widgets.revision.change, widgets.frame.change, *(each.input for each in style)]
     inputs = [*settings, widgets.frame, *style]
     outputs = [*result, widgets.offered, widgets.frame, *widgets.for_videos, widgets.banner, widgets.reopened]
-    outputs += [widgets.current, widgets.target]
+    outputs += [widgets.current, widgets.target, widgets.kind, widgets.revision]
     drawn = listen(partial(page.gr.on, triggers), page.update, inputs, outputs, Lock())
     listen(drawn.then, page.segment_frame, [], [widgets.warning, widgets.banner, widgets.revision])
     page.gr.on(

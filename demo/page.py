@@ -1,6 +1,7 @@
 """The event handlers of the demo page for an image."""
 
 import json
+import re
 from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,7 +12,7 @@ from uuid import uuid4
 import numpy as np
 from PIL import Image
 
-from demo.clicks import BACKGROUND, MERGE, Click, Marks, Screen, Stroke, View, add_click
+from demo.clicks import MERGE, Click, Marks, Screen, Stroke, View, add_click
 from demo.commands import COLORS, build_command, locate_for_command
 from demo.downloads import (
     CUTOUT,
@@ -95,9 +96,8 @@ class Page:
             if before.clicks and before.clicks[-1].kind == MERGE and marks.clicks == before.clicks[:-1]:
                 # The merge was undone.
                 changes[widgets.target]["value"] = before.all_names[before.clicks[-1].into - 1]
-        if marks.clicks != before.clicks:
-            kinds = list(FORMATS if marks.names else SUPERPIXELS)
-            changes[widgets.kind] = self.gr.update(choices=kinds, value=visitor.download_kind)
+        if marks.numbered_clicks != before.numbered_clicks:
+            changes |= self._list_downloads(visitor)
         return changes
 
     def mark(self, visitor: Visitor, values: Values) -> Values:
@@ -132,10 +132,12 @@ class Page:
 
     def update(self, visitor: Visitor, values: Values) -> Values:
         """Show the result for the current marks and settings, and any error at the top of the window."""
-        widgets, empty_labels = self.widgets, visitor.empty_labels
+        widgets, empty_labels, kind = self.widgets, visitor.empty_labels, visitor.download_kind
         changes = self._show_result(visitor, values)
         if visitor.empty_labels != empty_labels:
             changes |= self._list_objects(visitor, values)
+            if visitor.download_kind != kind:  # The only object has lost or regained its pixels.
+                changes |= self._list_downloads(visitor) | self._redraw()
         visitor.opened = {widget: values[widget] for widget in widgets.files}
         if REJECTION in values:
             visitor.notice = Notice(values[REJECTION])
@@ -158,6 +160,10 @@ class Page:
             widgets.target: self.gr.update(choices=others, **chosen),
         }
 
+    def _list_downloads(self, visitor: Visitor) -> Values:
+        kinds = list(FORMATS if visitor.list_objects(visitor.marks) else SUPERPIXELS)
+        return {self.widgets.kind: self.gr.update(choices=kinds, value=visitor.download_kind)}
+
     def _show_result(self, visitor: Visitor, values: Values) -> Values:
         """Show an image. If a setting or another file cannot be used, its objects are shown without it."""
         upload, level = values[self.widgets.image], self.widgets.level
@@ -175,7 +181,7 @@ class Page:
             if not keeps_level:
                 changes[level] = self.gr.update(maximum=count, value=count)
                 values[level] = count
-            visitor.show(settings)
+            visitor.show(settings, output.kind)
             visitor.typed_paths |= self._typed_paths(values, settings.image, settings.weights)
             changes |= self._show(visitor, values, settings, marks, output, regions, warnings)
             return changes | self._show_warnings(warnings)
@@ -188,8 +194,7 @@ class Page:
         settings = visitor.shown
         if settings is None or settings.image != marks.file:
             settings = Settings(marks.file, None, self.weights[RGB], self.widgets.count.value, 1, None, ())
-        kind = CUTOUT if marks.names else OVERLAY
-        output = Output(kind, settings.n_spixels, OVERLAYS[0], COLORS[0], None, "")
+        output = Output(CUTOUT, settings.n_spixels, OVERLAYS[0], COLORS[0], None, "")
         try:
             regions, _ = self.segment(settings)
             picture, _ = self._draw(visitor, settings, marks, output, regions)
@@ -262,9 +267,11 @@ class Page:
         changes |= self._show_warnings([])
         return changes if keeps_picture else changes | {widgets.picture: None}
 
-    def _show_warnings(self, warnings: Sequence[str]) -> Values:
-        """Return the warnings about the inputs; their field is hidden if there are none."""
+    def _show_warnings(self, warnings: Sequence[str], names: Sequence[str] = ()) -> Values:
+        """Return the warnings, with the `names` of the labels; their field is hidden if there are none."""
         text = "\n\n".join(map(reword_for_page, warnings))
+        by_label = {f"object {label}": name for label, name in enumerate(names, 1)}
+        text = re.sub(r"object \d+", lambda match: by_label.get(match[0], match[0]), text)
         return {self.widgets.warning: self.gr.update(value=text, visible=bool(warnings))}
 
     def _draw(
@@ -276,6 +283,8 @@ class Page:
             objects = self.find_objects(marks, regions.labels.shape)
             shown = np.flatnonzero(np.bincount(objects.ravel() + 1)).tolist()
         visitor.note_objects(marks, shown)
+        if output.kind not in SUPERPIXELS and not visitor.list_objects(marks):
+            output = output._replace(kind=OVERLAY)
         objects = None if output.kind in SUPERPIXELS else objects
         name = Path(visitor.typed_paths.get(settings.image, settings.image)).name
         picture, file = present(regions, objects, marks, output, name, visitor.folder_in(self.folder))
@@ -305,10 +314,11 @@ class Page:
         if settings.focus:
             notes.append(f"{len(settings.focus)} in focus")
         fingerprint = "" if output.kind in SUPERPIXELS else marks.fingerprint
-        details = self._describe_request(values) | {"saves": saves_work(output.kind, marks.names)}
+        listed = visitor.list_objects(marks)
+        details = self._describe_request(values) | {"saves": saves_work(output.kind, listed)}
         return self._show_download(file, fingerprint, **details) | {
             widgets.picture: picture,
-            widgets.text: ", ".join([*notes, *visitor.list_objects(marks)]),
+            widgets.text: ", ".join([*notes, *listed]),
             widgets.command: build_command(settings, marks, output, file.name, typed),
         }
 
@@ -377,10 +387,7 @@ def present(
         file = write_superpixels(regions, image_name, output, folder=folder)
         shown = resize_view(output.style.draw(scaled), view)
     else:
-        names = marks.names  # In the file, the remaining objects have consecutive numbers.
-        numbers = np.cumsum([name in names for name in marks.all_names]) - 1
-        numbered = np.append(numbers, BACKGROUND).astype(np.int32)[objects]
-        file = write_objects(regions, numbered, names, image_name, output.kind, folder=folder)
+        file = write_objects(regions, objects, marks.all_names, image_name, output.kind, folder=folder)
         shown = draw_objects(scaled.image_rgb, objects, marks, view, regions.labels)
     return save_picture(shown, marks.shown_clicks, view, file.parent), file
 

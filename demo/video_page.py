@@ -104,8 +104,14 @@ class VideoPage(Page):
             video.is_cancelled = True
 
     def finish_propagation(self, visitor: Visitor, values: Values) -> Values:
-        """Show the result of a propagation."""
-        return self._redraw() | self._show_running(False)
+        """Show the result of a propagation, and leave the current object if it has no pixels any more."""
+        video, marks, changes = self._find_video(visitor, values), visitor.marks, self._redraw()
+        if video and not video.has_failed and marks.file == video.upload:
+            shown = video.state(marks).shown_objects
+            empty = [name for label, name in enumerate(marks.all_names, 1) if label not in shown]
+            if marks.name in empty:
+                changes = self.edit(visitor, values, lambda marks: marks.leave(empty))
+        return changes | self._show_running(False)
 
     def announce(self, visitor: Visitor, values: Values) -> Values:
         """Say that a new video will take a while to open, and request the result."""
@@ -213,10 +219,11 @@ class VideoPage(Page):
         visitor.typed_paths |= self._typed_paths(values, video.upload, settings.weights)
         state, result = video.state(marks), video.find_result(marks) if marks.names else None
         visitor.note_objects(marks, state.shown_objects)
-        keyframes, listed = state.keyframes, ", ".join(visitor.list_objects(marks))
+        shown = visitor.list_objects(marks)
+        keyframes, listed = state.keyframes, ", ".join(shown)
         if result is not None and video.is_propagated(marks, settings.weights):
             text = f"{count_text(len(video.frames), 'mask')} of {listed or 'no object'}."
-            names = [name if name in marks.names else "" for name in marks.all_names]
+            names = [name if name in shown else "" for name in marks.all_names]
             changes = self._show_download(video.archive(result, names), marks.fingerprint, saves=True)
             command = build_video_command(video.upload, result, visitor.typed_paths)
             changes |= {widgets.text: text, widgets.command: command}
@@ -226,9 +233,9 @@ class VideoPage(Page):
         else:
             text = f"{listed}. Press Propagate." if listed else "Click an object."
             changes = self._show_message(text, keeps_picture=True)
-        warnings = list(result.warnings) if result else []
-        notice = visitor.notice
-        changes |= self._show_warnings([notice.text] if notice and notice.is_error else warnings)
+        changes |= self._show_warnings(result.warnings if result else [], marks.all_names)
+        if visitor.notice and visitor.notice.is_error:
+            changes |= self._show_warnings([visitor.notice.text])
         overlay = result.overlay if result else None
         if overlay != video.played:  # The player would otherwise start again with each click.
             changes[widgets.player] = self.gr.update(value=overlay, visible=overlay is not None)

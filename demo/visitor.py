@@ -94,13 +94,13 @@ class Visitor:
         self.answers: dict[str, Any] = {}
         self.last_seen = time.monotonic()
         self._folder: Path | None = None
-        self._object_kind, self._superpixel_kind = CUTOUT, OVERLAY
+        self._object_kind, self._superpixel_kind, self._shown_kind = CUTOUT, OVERLAY, ""
         self._events: list[_Event] = []
 
     @property
     def download_kind(self) -> str:
         """The format that was last chosen for objects, or for superpixels while there is no object."""
-        return self._object_kind if self.marks.names else self._superpixel_kind
+        return self._object_kind if self.list_objects(self.marks) else self._superpixel_kind
 
     @property
     def needed_files(self) -> set[str]:
@@ -114,9 +114,13 @@ class Visitor:
         names, labeled = marks.names, enumerate(marks.all_names, 1)
         self.empty_labels = {label for label, name in labeled if name in names and label not in shown}
 
+    def list_empty(self, marks: Marks) -> list[str]:
+        """Return the names of the objects that have no pixels."""
+        return [name for label, name in enumerate(marks.all_names, 1) if label in self.empty_labels]
+
     def list_objects(self, marks: Marks) -> list[str]:
         """Return the names of the objects that have pixels."""
-        empty = {name for label, name in enumerate(marks.all_names, 1) if label in self.empty_labels}
+        empty = self.list_empty(marks)
         return [name for name in marks.names if name not in empty]
 
     def folder_in(self, parent: Path) -> Path:
@@ -126,11 +130,11 @@ class Visitor:
             weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         return self._folder
 
-    def show(self, settings: Settings) -> None:
-        """Note the settings on the screen. Other settings, or another frame, end an error."""
-        if settings != self.shown and self.notice and self.notice.is_error:
+    def show(self, settings: Settings, kind: str = "") -> None:
+        """Note the settings and the download on the screen. A change, or another frame, ends an error."""
+        if (settings, kind) != (self.shown, self._shown_kind) and self.notice and self.notice.is_error:
             self.notice = None
-        self.shown = settings
+        self.shown, self._shown_kind = settings, kind
 
     def add_screen(self, picture: Path, screen: Screen) -> None:
         """Remember what a visualization shows."""

@@ -965,6 +965,78 @@ def test_an_object_that_is_painted_over_leaves_the_list(page, tmp_path):
     browser.expect(options).to_have_text([re.compile("object 1"), re.compile("object 2")])
 
 
+def test_an_object_without_pixels_is_gone_from_an_image(page, tmp_path):
+    browser, kind = Browser(page, 1366, 768), page.get_by_label("File to download")
+    browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
+    for name in ("eye", "face"):
+        browser.press("New object")
+        browser.drag((0.4, 0.5), (0.6, 0.5))
+        browser.rename(name)
+        browser.wait_for(f"200 superpixels, {name}")
+    browser.rename("eye")
+    browser.wait_for("200 superpixels, eye")
+    assert np.unique(Image.open(browser.download("Objects: mask", "strokes", tmp_path))).tolist() == [0, 1]
+    browser.press("Delete")
+    browser.wait_for("200 superpixels")
+    browser.expect(page.get_by_label("Name")).to_have_value("eye 1")
+    browser.expect(kind).to_have_value("Superpixels: overlay")
+    browser.drag((0.4, 0.5), (0.6, 0.5))
+    browser.wait_for("200 superpixels, eye 1")
+    for button, expected in (("right", "overlay"), ("left", "mask")):
+        browser.drag((0.4, 0.5), (0.6, 0.5), button=button)
+        browser.expect(kind).to_have_value(re.compile(expected))
+        browser.expect(browser.button).to_have_text(re.compile("overlay" if button == "right" else "disks.0"))
+
+
+def test_a_focus_click_keeps_the_download_and_another_download_ends_an_error(page, tmp_path):
+    browser = Browser(page, 1366, 768)
+    browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
+    browser.click(30 / 160, 30 / 96)
+    browser.wait_for("200 superpixels, object 1")
+    (tmp_path / "notes.mp4").write_text("This is not a video.")
+    page.locator("#video input[type=file]").set_input_files(tmp_path / "notes.mp4")
+    browser.wait_for_banner("notes.mp4")
+    browser.download("Superpixels: label map", "save_labels", tmp_path)
+    browser.expect(browser.banner).to_be_hidden()
+    browser.choose("Focus")
+    browser.click(130 / 160, 68 / 96)
+    browser.wait_for_command("--focus.*save_labels")
+
+
+def test_the_page_names_a_takeover_and_forgets_an_erased_object(page, tmp_path):
+    browser, stroke = Browser(page, 1366, 768), ((0.05, 0.9), (0.2, 0.9))
+    browser.upload_video(make_two_disks(5)[0], tmp_path / "clip.mp4")
+    browser.wait_for("Click an object.")
+    for frame, name in ((0, "woman"), (3, "<b>pram")):
+        page.locator("#frame input[type=number]").fill(str(frame))
+        browser.wait_for_frame(frame)
+        browser.press("New object")
+        browser.click((30 + 3 * frame) / 160, 30 / 96)
+        browser.rename(name)
+        browser.wait_for(re.compile(f"{name}. Press Propagate."))
+    browser.press("Propagate")
+    warning = re.compile("woman keeps the pixels that <b>pram also claims.* frame 3")
+    browser.expect(page.get_by_label("Warning")).to_have_value(warning)
+    assert np.mean(browser.download_masks(tmp_path / "both")[:, 30, 36] == 1) == 4 / 5
+
+    browser.press("Delete")
+    browser.press("New object")
+    browser.drag(*stroke)
+    browser.rename("ghost")
+    browser.press("Propagate")
+    browser.wait_for("5 masks of woman, ghost.")
+    browser.drag(*stroke, button="right")
+    browser.press("Propagate")
+    browser.wait_for("5 masks of woman.")
+    browser.expect(page.get_by_label("Object", exact=True)).to_have_value("woman")
+    browser.download_masks(tmp_path / "one")
+    assert json.loads((tmp_path / "one/object_names.json").read_text()) == {"1": "woman"}
+    assert "ghost" not in (tmp_path / "one/class_names.txt").read_text()
+    assert Image.open(tmp_path / "one/masks/00000.png").convert("RGB").getpixel((30, 30)) == (255, 127, 127)
+    browser.load(shutil.make_archive(tmp_path / "one", "zip", tmp_path / "one"))
+    browser.wait_for_banner("Loaded 1 object.")
+
+
 def test_a_download_has_the_number_that_was_just_typed(page, tmp_path):
     browser, count = Browser(page, 1366, 768), page.get_by_label("number input for Superpixels")
     browser.download("Superpixels: label map", "--save_labels", tmp_path)

@@ -20,12 +20,14 @@ from demo.downloads import (
     CUTOUT,
     FORMATS,
     LABELME,
+    MASK,
     OBJECTS,
     OVERLAY,
     SUPERPIXELS,
     Output,
     write_objects,
 )
+from demo.drawing import draw_objects
 from demo.objects import cut_out
 from demo.page import present
 from demo.segmenting import SHOT_CHANGE, RecentSuperpixels, looks_like_a_frame, segment
@@ -54,6 +56,16 @@ def test_training_reads_touching_objects_of_one_category(kind, image_name, tmp_p
     dataset = FolderDataset(file.parent)
     assert [each.name for each in dataset.image_files] == [image_name]
     np.testing.assert_array_equal(dataset[0].annotations, [CATS + 1])
+
+
+def test_a_mask_numbers_the_objects_that_have_pixels_and_has_the_colors_of_the_page(tmp_path):
+    objects = np.where(CATS < 0, -1, CATS + 1)
+    mask = Image.open(write_objects(REGIONS, objects, ["eye", "face", "cat"], "a.jpg", MASK, folder=tmp_path))
+    np.testing.assert_array_equal(mask, CATS + 1)
+    marks = Marks(clicks=tuple(Click(0, 0, CUT_OUT, name, WHOLE, None) for name in ("eye", "face", "cat")))
+    page = draw_objects(IMAGE_RGB, objects, marks, WHOLE)
+    for x in (15, 45):  # The outline of an object is opaque.
+        assert mask.convert("RGB").getpixel((x, 30)) == page.getpixel((round(x * 1000 / 90) + 1, 330))
 
 
 def test_categories(tmp_path):

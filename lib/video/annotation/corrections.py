@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import takewhile
+from itertools import combinations, takewhile
 
 import numpy as np
 from scipy import ndimage
@@ -35,17 +35,23 @@ _MAX_GROWTH = 2  # A change that has grown by this factor has spread beyond its 
 _WHOLE = 0.9  # A removal of this fraction of a separate piece applies to all of it.
 _MAX_GAP = 1 / 4  # widths of a removed part; fragments within this distance belong to one piece
 _SEAM = 5  # pixels; two masks of one boundary differ by less, so a thinner remainder is not a part
+_TAKEOVER = 0.8  # A new object that claims a smaller fraction of an earlier one is split off it.
 
 
 def propagate_edits(state: State, source: VideoSource, progress: StageProgress) -> State:
     """Return the state in which all edits have reached the other frames."""
-    objects = {label: _propagate(each, source, progress) for label, each in state.objects.items()}
+    objects = {label: _propagate(label, each, source, progress) for label, each in state.objects.items()}
     for label, own in objects.items():
         shown = {idx for idx, ranks in enumerate(own.layer) if ranks.area}
         is_lost = own.is_manual and shown == own.keyframes and len(shown) < len(own.layer)
         if is_lost and own is not state.objects[label]:
             logger.warning("object %d is lost outside its keyframes; it may be too small or too thin", label)
-    return replace(state, objects=objects, histories={})
+    pairs = combinations(objects, 2)  # The objects are in the order of their creation.
+    takeovers = tuple((old, new) for old, new in pairs if _takes_over(objects[new], objects[old]))
+    for old, new in takeovers:
+        text = "object %d keeps the pixels that object %d also claims; separate the two in frame %d"
+        logger.warning(text, old, new, source.video.first_number + min(objects[new].keyframes))
+    return replace(state, objects=objects, histories={}, takeovers=takeovers)
 
 
 def search_objects(
@@ -61,17 +67,30 @@ def search_objects(
     return [track for label, track in tracks.items() if 2 * covered[label] < sum(each.area for each in track)]
 
 
-def _propagate(own: VideoObject, source: VideoSource, progress: StageProgress) -> VideoObject:
+def _propagate(label: int, own: VideoObject, source: VideoSource, progress: StageProgress) -> VideoObject:
     if own.is_propagated:
         return own
-    own = replace(own, parts=tuple(_propagate(part, source, progress) for part in own.parts))
+    own = replace(own, parts=tuple(_propagate(label, part, source, progress) for part in own.parts))
     layer = unite(own.parts) if own.parts else own.found
     if own.is_manual and own.edits:
         layer = _carry_keyframes(own, layer, source, progress)
     else:
         for edit in own.edits:
-            layer = _correct_track(layer, edit, source, progress)
+            layer, losses = _correct_track(layer, edit, source, progress)
+            for idx in sorted(set(losses) - own.keyframes):
+                first = source.video.first_number
+                text = "the part that was added to object %d in frame %d is lost in frame %d"
+                logger.warning(text, label, first + edit.frame, first + idx)
     return replace(own, layer=layer, is_propagated=True)
+
+
+def _takes_over(new: VideoObject, old: VideoObject) -> bool:
+    """Return True if a manual object covers another one in most of its frames, unless a frame states both."""
+    frames = [(ours, theirs) for ours, theirs in zip(new.layer, old.layer, strict=True) if theirs.area]
+    if not new.is_manual or any(all(each.table[0].max() >= USER_SET for each in pair) for pair in frames):
+        return False
+    n_covered = sum(_covers(ours.decode() > 0, theirs, _TAKEOVER) for ours, theirs in frames if ours.area)
+    return 2 * n_covered > len(frames) or any(_takes_over(new, part) for part in old.parts)
 
 
 def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progress: StageProgress) -> Layer:
@@ -94,8 +113,10 @@ def _carry_keyframes(own: VideoObject, merged: Layer, source: VideoSource, progr
     return tuple(Runs.encode(keyframes[idx]) if idx in keyframes else each for idx, each in enumerate(layer))
 
 
-def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: StageProgress) -> Layer:
-    """Return the layer of a found object after an edit. Only the parts that the edit names are followed."""
+def _correct_track(
+    layer: Layer, edit: Edit, source: VideoSource, progress: StageProgress
+) -> tuple[Layer, list[int]]:
+    """Return the layer of a found object after an edit, and the frames in which an added part is lost."""
     before, stated, result = layer[edit.frame].decode(), edit.ranks.decode(), list(layer)
     was_own, is_given = before > 0, stated >= USER_SET
     rank = edit.number + PROPAGATED * edit.takes  # A part of the background stays behind passing objects.
@@ -117,27 +138,42 @@ def _correct_track(layer: Layer, edit: Edit, source: VideoSource, progress: Stag
 
     for idx, mask in _limit_removal(follow(was_own & (stated == DENIED), was_own), edit.frame, layer):
         change(idx, mask, 0)
-    for idx, mask in _limit_addition(follow(is_given & ~was_own, stated > 0), edit.frame, layer):
-        change(idx, _add_seams(mask, result[idx].decode() <= 0), rank)
+    added, losses = _limit_addition(follow(is_given & ~was_own, stated > 0), edit.frame, layer)
+    for idx, part in added.items():
+        change(idx, _add_seams(part.decode() > 0, result[idx].decode() <= 0), rank)
     # These pixels were in the layer already, but another object may have hidden them.
-    for idx, mask in _limit_addition(follow(is_given & was_own & edit.takes, was_own), edit.frame, layer):
-        change(idx, mask & (result[idx].decode() > 0), rank)
+    regained, _ = _limit_addition(follow(is_given & was_own & edit.takes, was_own), edit.frame, layer)
+    for idx, part in regained.items():
+        change(idx, (part.decode() > 0) & (result[idx].decode() > 0), rank)
     result[edit.frame] = Runs.encode(np.where(is_stated(stated), stated, before))
-    return tuple(result)
+    return tuple(result), losses
 
 
-def _limit_addition(track: Track, start: int, layer: Layer) -> Iterator[tuple[int, np.ndarray]]:
-    """Yield the masks of an added part, until it spreads or meets an opposite edit."""
+def _limit_addition(track: Track, start: int, layer: Layer) -> tuple[Track, list[int]]:
+    """Return an added part until it is lost or meets an opposite edit, and the frames in which it is lost.
+
+    A part is also lost if it spreads, dwindles and grows again, or comes off its object.
+    """
+    if not track:
+        return {}, []
+    kept, losses, is_attached = [], [], _is_near(track[start], layer[start], _SEAM)
     for frames in _split_sides(start, layer):
-        reached: list[int] = []
-        for idx in filter(track.__contains__, frames):
-            if _covers(layer[idx].decode() == DENIED, track[idx]):
+        reached, size = list[int](), track[start].area
+        for idx in frames:
+            part = track.get(idx)
+            if part and _covers(layer[idx].decode() == DENIED, part):
                 reached = _keep_nearer(reached, start, idx)
                 break
-            if track[idx].area > _MAX_GROWTH * track[start].area:
+            is_lost = not part or part.area > _MAX_GROWTH * size
+            if part and is_attached and layer[idx].area:
+                is_lost |= not _is_near(part, layer[idx], max(_SEAM, math.isqrt(size)))
+            if is_lost:
+                losses += [idx] if layer[idx].area else []  # The part may end with its object.
                 break
             reached.append(idx)
-        yield from ((idx, track[idx].decode() > 0) for idx in reached)
+            size = min(size, track[idx].area)
+        kept += reached
+    return {idx: track[idx] for idx in kept}, losses
 
 
 def _limit_removal(track: Track, start: int, layer: Layer) -> Iterator[tuple[int, np.ndarray]]:
@@ -179,8 +215,12 @@ def _keep_nearer(frames: list[int], start: int, opposite: int) -> list[int]:
     return [idx for idx in frames if abs(idx - start) <= abs(idx - opposite)]
 
 
-def _covers(mask: np.ndarray, part: Runs) -> bool:
-    return bool(2 * mask.take(part.find_positive()[0]).sum() > part.area)
+def _covers(mask: np.ndarray, part: Runs, fraction: float = 1 / 2) -> bool:
+    return bool(mask.take(part.find_positive()[0]).sum() > fraction * part.area)
+
+
+def _is_near(part: Runs, ranks: Runs, distance: int) -> bool:
+    return bool(ndimage.maximum_filter(part.decode() > 0, 2 * distance + 1)[ranks.decode() > 0].any())
 
 
 def _add_seams(mask: np.ndarray, area: np.ndarray) -> np.ndarray:

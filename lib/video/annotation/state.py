@@ -100,6 +100,8 @@ class State:
     highest_label: int = 0  # also of removed objects, so that no found object takes their labels
     # For each frame that was edited since the last propagation: the labels before its clicks, and these.
     histories: Mapping[int, tuple[Runs, tuple[LabelClick, ...]]] = field(default_factory=dict)
+    # The labels of an object and of a later one that would hide it, as of the last propagation.
+    takeovers: tuple[tuple[int, ...], ...] = ()
 
     @property
     def keyframes(self) -> list[int]:
@@ -122,6 +124,10 @@ class State:
             own_heights = heights[np.searchsorted(ranks, own_ranks)]
             is_above = own_heights > highest[pixels]
             labels[pixels[is_above]], highest[pixels[is_above]] = label, own_heights[is_above]
+        for old, new in reversed(self.takeovers):
+            if old in self.objects and new in self.objects:
+                ours, theirs = (self.objects[each].layer[idx].decode().ravel() for each in (new, old))
+                labels[(labels == new) & (ours < USER_SET) & (theirs > 0)] = old
         return labels.reshape(self.shape[1:])
 
     @cached_property
@@ -220,7 +226,9 @@ class State:
         parts = self.objects[into], self.objects[label]
         is_propagated = all(part.is_propagated for part in parts)
         merged = VideoObject(unite(parts), parts=parts, is_propagated=is_propagated)
-        return self._replace_objects({**self.remove(label).objects, into: merged})
+        takeovers = tuple(tuple(into if each == label else each for each in pair) for pair in self.takeovers)
+        objects = {**self.remove(label).objects, into: merged}
+        return replace(self, takeovers=takeovers)._replace_objects(objects)
 
     def outdate(self) -> Self:
         """Return the state as if no edit had been propagated, so that another model can propagate them."""

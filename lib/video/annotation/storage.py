@@ -20,11 +20,12 @@ from lib.files.reading import named_errors
 from lib.files.seals import checksum
 from lib.files.videos import Video
 from lib.runtime.errors import InputError, size_text
-from lib.video.annotation.mask_folder import Keyframe, MaskFolder, choose_format
+from lib.video.annotation.mask_folder import Keyframe, MaskFolder
 from lib.video.annotation.mask_reader import MaskReader
 from lib.video.annotation.runs import Runs
 from lib.video.annotation.state import PROPAGATED, Edit, State, Step, VideoObject
 from lib.video.annotation.video_record import EDITS, RECORD, check_video, name_masks, read_json, unpack_bytes
+from lib.video.propagation.keyframe_files import AnnotatedFrames
 from lib.video.regions import StageProgress
 
 logger = logging.getLogger(__name__)
@@ -33,14 +34,18 @@ _MIN_CHANGE = np.ones((5, 5), bool)  # A thinner difference between adjacent mas
 
 
 def write_state(
-    state: State, folder: MaskFolder, options: Mapping[str, Any], progress: StageProgress
+    state: State,
+    folder: MaskFolder,
+    stored: AnnotatedFrames,
+    options: Mapping[str, Any],
+    progress: StageProgress,
 ) -> None:
     """Write a propagated state. `options` are the arguments of `VideoSource` that `load` should use again."""
     keyframes = ((idx, Keyframe(state.labels(idx), state.find_guessed(idx))) for idx in state.keyframes)
     results = zip(folder.video.read(), map(state.labels, range(state.shape[0])), strict=True)
     edits = _to_json(state) if state.keyframes or len(state.steps) > 1 else None
     watched = progress("writing the masks", results, state.shape[0])
-    folder.write(watched, choose_format(state.highest_label), keyframes, edits=edits, options=options)
+    folder.write(watched, stored, keyframes, edits=edits, options=options)
 
 
 def read_state(folder: Path, video: Video, whole: Video | None = None) -> State:
@@ -120,6 +125,7 @@ def _to_json(state: State) -> dict[str, Any]:
         "id": identify_state(state),
         "steps": state.steps,
         "highest_label": state.highest_label,
+        "takeovers": state.takeovers,
         "objects": {label: convert(own) for label, own in state.objects.items()},
         "maps": [" ".join(map(str, runs.table.ravel().tolist())) for runs in maps],
     }
@@ -145,7 +151,8 @@ def _from_json(stored: Mapping[str, Any], shape: tuple[int, int, int]) -> State:
         return VideoObject(layer, found, tuple(map(convert, own["parts"])), edits)
 
     objects = {int(label): convert(own) for label, own in stored["objects"].items()}
-    return State(shape, objects, steps, int(stored["highest_label"]))
+    takeovers = tuple((int(old), int(new)) for old, new in stored.get("takeovers", ()))
+    return State(shape, objects, steps, int(stored["highest_label"]), takeovers=takeovers)
 
 
 def _to_tracks(

@@ -23,7 +23,7 @@ from lib.runtime.memory import check_memory
 from lib.runtime.scalars import to_builtin
 from lib.segmenter import Segmenter
 from lib.video.annotation.corrections import propagate_edits, search_objects
-from lib.video.annotation.mask_folder import MaskFolder
+from lib.video.annotation.mask_folder import MaskFolder, choose_format
 from lib.video.annotation.source import VideoSource
 from lib.video.annotation.state import MAX_LABEL, State
 from lib.video.annotation.storage import (
@@ -149,8 +149,8 @@ class VideoAnnotation:
 
     @property
     def objects(self) -> list[int]:
-        """Labels of the objects, in ascending order."""
-        return sorted(self._state.objects)
+        """Labels of the objects that have pixels, in ascending order."""
+        return sorted(self._state.shown_objects)
 
     @property
     def keyframes(self) -> list[int]:
@@ -351,7 +351,8 @@ class VideoAnnotation:
                 overwrite=overwrite,
             )
             self._update(progress)
-            write_state(self._state, folder, self._options, watch_progress(progress))
+            stored = choose_format(self._state.highest_label)
+            write_state(self._state, folder, stored, self._options, watch_progress(progress))
         self._saved |= {identify_state(self._state)}
         return folder.masks
 

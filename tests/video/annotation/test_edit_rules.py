@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from copy import copy
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,8 +13,9 @@ from lib.video.annotation.corrections import propagate_edits
 from lib.video.annotation.runs import Runs
 from lib.video.annotation.state import State
 from scenes import make_two_disks
+from ssn_superpixels import Segmenter, VideoAnnotation
 
-_, TRUTH = make_two_disks(7)
+FRAMES, TRUTH = make_two_disks(7)
 # Two disks, a still square, the top of the first disk, and both disks.
 THINGS = [TRUTH == 1, TRUTH == 2, TRUTH == 3, (TRUTH == 1) & (np.arange(96) < 30)[:, None], TRUTH % 3 > 0]
 FRAME, LABEL, THING = st.sampled_from([0, 2, 3, 6]), st.integers(1, 4), st.integers(0, len(THINGS) - 1)
@@ -208,3 +210,50 @@ def test_a_removal_never_jumps_to_another_thing(widths, followed, remaining):
     state = State((5, 10, 48)).add_found({1: [Runs.encode(draw(width)) for width in widths]})
     state = propagate_edits(state.set_mask(0, 1, draw(0)), Source(), None)
     assert [state.labels(idx).sum() / 10 for idx in range(5)] == remaining
+
+
+@pytest.mark.parametrize(
+    ("columns", "lost"),
+    [
+        ([(10, 18), (10, 18), (0, 0), (10, 18), (10, 18)], 2),  # It vanishes.
+        ([(10, 18), (10, 18), (10, 12), (10, 18), (10, 18)], 3),  # It dwindles, and grows again.
+        ([(10, 18), (14, 22), (30, 38), (10, 18), (10, 18)], 2),  # It stays behind on the background.
+        ([(30, 38), (34, 42), (38, 46), (38, 46), (38, 46)], None),  # It is a separate piece.
+    ],
+)
+def test_an_added_part_ends_where_it_is_lost(columns, lost, caplog):
+    def draw(start, stop):
+        return np.tile(np.isin(np.arange(48), range(start, stop)), (10, 1))
+
+    source = Mock(**{"video.first_number": 100})
+    source.follow.return_value = enumerate(draw(*each) for each in columns)
+    state = State((5, 10, 48)).add_found({1: 5 * [Runs.encode(draw(0, 10))]})
+    state = propagate_edits(state.set_mask(0, 1, draw(0, 10) | draw(*columns[0])), source, None)
+    assert [state.labels(idx)[:, 10:].any() for idx in range(5)] == [idx < (lost or 5) for idx in range(5)]
+    expected = [f"the part that was added to object 1 in frame 100 is lost in frame 10{lost}"]
+    assert caplog.messages == (expected if lost else [])
+
+
+@pytest.mark.parametrize("is_found", [False, True])
+def test_a_new_object_does_not_take_over_an_earlier_one(shared, is_found, caplog, tmp_path):
+    annotation = copy(shared[is_found])
+    if not is_found:
+        annotation.click(0, (30, 30), 1)
+    earlier = int(annotation.labels(0)[30, 30])
+    annotation.add_mask(4, TRUTH[4] == 1, 9)
+    masks = annotation.propagate()
+    assert [mask[30, 30 + 3 * idx] for idx, mask in enumerate(masks)] == [*4 * [earlier], 9, earlier, earlier]
+    assert f"object {earlier} keeps the pixels that object 9 also claims" in caplog.text
+    annotation.save(tmp_path)
+    loaded = VideoAnnotation.load(Segmenter.from_checkpoint("fast_flow"), FRAMES, tmp_path)
+    assert loaded.keyframes == annotation.keyframes
+    np.testing.assert_array_equal(all_labels(loaded), masks)
+    loaded.remove(earlier)
+    assert np.mean(all_labels(loaded)[TRUTH == 1] == 9) > 0.9
+
+
+def test_an_object_that_is_replaced_in_its_own_keyframe_is_gone(empty, caplog):
+    empty.add_mask(0, TRUTH[0] == 1, 1)
+    empty.add_mask(0, TRUTH[0] == 1, 2)
+    empty.propagate()
+    assert (empty.objects, caplog.messages) == ([2], [])
