@@ -12,7 +12,7 @@ from lib import cli
 from lib.checkpoints.weights import LoadedModel, file_sha256, load_model
 from lib.cli.datasets import open_dataset, open_flow, take_split
 from lib.cli.types import existing_dir, weight_file
-from lib.datasets.ground_truth import check_scribbles
+from lib.datasets.ground_truth import check_objects, check_scribbles
 from lib.datasets.provenance import warn_of_training_images
 from lib.datasets.splits import FOR_TUNING
 from lib.evaluation.settings_choice import ChosenSettings, choose_settings
@@ -48,6 +48,7 @@ def main(argv: Sequence[str] | None = None) -> ChosenSettings:
     if args.data_root:
         dataset = take_split(dataset, "tuning", FOR_TUNING)
         dataset.extras = cli.check_channels(args, loaded, dataset.extras)
+        check_objects(dataset, str(args.data_root))
         check_scribbles(dataset)
     elif loaded.kind == COMPOSITE:
         args.frame_gap = loaded.scales.frame_gap or 1

@@ -19,6 +19,7 @@ from lib.runtime.signals import stop_flag
 logger = logging.getLogger(__name__)
 
 _N_SURVEYED = 12  # images of each dataset
+_UNUSED_LABEL = -1  # As `ignore_label`, it states that the masks are complete.
 
 # Objects are resolved if the image has this many superpixels for each of them, and if a superpixel is on
 # average at most this many times as large as a typical object. Region merging spends few superpixels on
@@ -49,33 +50,43 @@ def check_mask_sizes(*datasets: FileDataset) -> None:
         raise InputError(f"these masks do not fit their images, so correct or delete them: {files}")
 
 
-def has_objects(dataset: FileDataset) -> bool:
-    """Return True if any annotation has two labels. Otherwise, all superpixels have a perfect score."""
+def check_objects(dataset: FileDataset, name: str, *, is_resumed: bool = False, advice: str = "") -> None:
+    """Raise an InputError unless an annotation has two labels, because all superpixels would be perfect."""
     images = map(dataset.read, dataset.image_files, dataset.label_files, strict=True)
-    return any(_has_two_labels(labels) for image in images for labels in image.annotations)
+    if len(dataset) and not any(_has_two_labels(labels) for image in images for labels in image.annotations):
+        text = (
+            f"the ground truth of the dataset {name} has no object: each of its images, such as "
+            f"{dataset.image_names[0]}, has one label or none; annotate or remove these images"
+        )
+        if getattr(dataset, "ignore_label", None) is not None:
+            text += ", or omit `ignore_label`"
+        if not is_resumed:
+            raise InputError(text + advice)
+        logger.warning("%s", text)
 
 
-def check_scribbles(*datasets: FolderDataset) -> bool:
-    """Raise an InputError if the ground truth consists of strokes or sample polygons, without `ignore_label`.
+def check_scribbles(*datasets: FolderDataset, tolerated: Verdict = Verdict.DOUBTFUL) -> None:
+    """Raise an InputError if the ground truth is strokes or sample polygons on a label that is not void.
 
     Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries. If the
-    two cannot be told apart, a warning is logged, and the result is True.
+    two cannot be told apart, and that verdict is `tolerated`, a warning is logged.
     """
-    if any(each.ignore_label is not None or each.background is not None for each in datasets):
-        return False
+    if any(each.ignore_label in (0, _UNUSED_LABEL) or each.background is not None for each in datasets):
+        return
     judged = []  # the verdict, the name and the background of the images with objects
     for dataset in datasets:
         for idx in _sample_indices(dataset):
             # Most masks pass by the image alone, so the flow and the extra channels are read later.
             image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
-            if _has_two_labels(image.annotations[0]):
+            is_sparse = dataset.ignore_label is not None and np.mean(image.annotations[0] == VOID) > 1 / 2
+            if _has_two_labels(image.annotations[0]) and not is_sparse:
                 background, is_object = _find_objects(image.annotations[0])
                 verdict = judge_annotation(image, background, is_object)
                 if verdict != Verdict.COMPLETE and dataset.extras:
                     verdict = judge_annotation(dataset[idx], background, is_object)
                 judged.append((verdict, image.name, background))
     if not judged:
-        return False
+        return
 
     # The dataset gets the worst verdict that more than the tolerated fraction of its images reach.
     judged.sort(key=lambda each: each[0], reverse=True)
@@ -84,13 +95,14 @@ def check_scribbles(*datasets: FolderDataset) -> bool:
     text = (
         f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
         f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
-        f"{unlabeled}; if the masks are complete, give it an unused label such as -1"
+        f"{unlabeled}; if the masks are complete, give it the unused label {_UNUSED_LABEL}"
     )
-    if verdict == Verdict.SCRIBBLED:
+    if datasets[0].ignore_label is not None:
+        text += f", or in training and evaluation add `background` {unlabeled}"
+    if verdict > tolerated:
         raise InputError(text)
     if verdict == Verdict.DOUBTFUL:
         logger.warning("%s", text)
-    return verdict == Verdict.DOUBTFUL
 
 
 def survey_objects(datasets: Mapping[str, FileDataset]) -> float:

@@ -64,9 +64,18 @@ def test_a_coarse_road_is_not_a_sample_polygon(tmp_path, caplog, columns, is_dou
     labels = np.zeros((100, 100))
     labels[35:65, columns] = 1
     write_dataset(tmp_path, np.random.default_rng(0).integers(0, 256, (100, 100, 3)), labels)
-    assert not check_scribbles(FolderDataset(tmp_path, ignore_label=-1))
-    assert check_scribbles(FolderDataset(tmp_path)) == is_doubtful
+    check_scribbles(FolderDataset(tmp_path, ignore_label=-1))
+    assert "sample polygons" not in caplog.text
+    check_scribbles(FolderDataset(tmp_path))
     assert caplog.text.count("sample polygons") == is_doubtful
+
+
+def test_large_textured_samples_stop_the_classifier(tmp_path, capsys, monkeypatch):
+    labels = np.pad(np.ones((30, 40)), ((35, 35), (30, 30)))
+    monkeypatch.chdir(
+        write_dataset(tmp_path, np.random.default_rng(0).integers(0, 256, (100, 100, 3)), labels)
+    )
+    assert "--ignore_label 0" in fails_with(classify_superpixels.main, ["images", "--data_root=."], capsys)
 
 
 @pytest.fixture
@@ -96,17 +105,43 @@ def test_sample_polygons_stop_every_command(samples, script, options, capsys, mo
     assert "--ignore_label 0" in error
 
 
-def test_camouflaged_objects_pass_with_an_unused_label_or_with_depth(samples):
-    assert not check_scribbles(FolderDataset(samples, ignore_label=-1))
+def test_camouflaged_objects_pass_with_an_unused_label_or_with_depth(samples, caplog):
+    check_scribbles(FolderDataset(samples, ignore_label=-1))
     (samples / "depth").mkdir()
     np.save(samples / "depth/a.npy", 2 - np.float32(np.asarray(Image.open(samples / "masks/a.png")) > 0))
-    assert not check_scribbles(FolderDataset(samples, channels={"sources": [str(samples / "depth")]}))
+    check_scribbles(FolderDataset(samples, channels={"sources": [str(samples / "depth")]}))
+    assert "sample polygons" not in caplog.text
 
 
-def test_a_loose_outline_is_not_a_sample_polygon(tmp_path):
+def test_a_void_margin_does_not_hide_sample_polygons(samples, caplog):
+    labels = np.array(Image.open(samples / "masks/a.png"))
+    labels[:4] = 255
+    Image.fromarray(labels).save(samples / "masks/a.png")
+    with pytest.raises(InputError, match="add `background` 0"):
+        check_scribbles(FolderDataset(samples, ignore_label=255))
+    caplog.clear()
+    check_scribbles(FolderDataset(samples, ignore_label=255, background=[0]))
+    Image.fromarray(labels - 1).save(samples / "masks/a.png")  # The surroundings become 255.
+    check_scribbles(FolderDataset(samples, ignore_label=255))
+    assert "sample polygons" not in caplog.text
+
+
+@pytest.mark.parametrize(("value", "options"), [(0, []), (255, ["--ignore_label=255"])])
+def test_ground_truth_without_a_boundary_is_not_evaluated(tmp_path, value, options, capsys, monkeypatch):
+    monkeypatch.chdir(write_dataset(tmp_path, IMAGE, value * (SEGMENTS == 1)))
+    argv = ["--data_root=.", "--labels=masks", *options]
+    assert "has no object" in fails_with(
+        choose_settings.main, [*argv, "--weights=fast", "--out=a.pth"], capsys
+    )
+    assert "choose --metrics" in fails_with(eval_base_model.main, argv, capsys)
+    assert eval_base_model.main([*argv, "--base_model_weights=none", "--nspix=4", "--metrics=compactness"])
+
+
+def test_a_loose_outline_is_not_a_sample_polygon(tmp_path, caplog):
     radius = np.hypot(ROWS - 30, COLS - 30)
     image = np.random.default_rng(0).normal(80 + 100 * (radius < 15), 10)
-    assert not check_scribbles(FolderDataset(write_dataset(tmp_path, image, radius < 20)))
+    check_scribbles(FolderDataset(write_dataset(tmp_path, image, radius < 20)))
+    assert "sample polygons" not in caplog.text
 
 
 @pytest.mark.parametrize("has_two_areas", [False, True])

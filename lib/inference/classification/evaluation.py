@@ -12,6 +12,7 @@ import numpy as np
 
 from lib.datasets.ground_truth import check_scribbles, survey_objects
 from lib.datasets.provenance import find_selecting_images, find_trained_images
+from lib.datasets.scribbles import Verdict
 from lib.datasets.splits import TEST, find_scenes, find_splits
 from lib.inference.classification.classes import Classes
 from lib.inference.classification.features import FeatureReader
@@ -55,12 +56,12 @@ def fit_and_evaluate(
     is_test = np.array(find_splits(dataset)) == TEST
     is_fitted = ~is_test | is_test.all()
     fitted_set = dataset.subset(np.flatnonzero(is_fitted).tolist())
-    has_unlabeled = check_scribbles(fitted_set)
+    check_scribbles(fitted_set, tolerated=Verdict.COMPLETE)  # It cannot find what no channel shows.
     survey_objects({str(dataset.root): fitted_set})
     examples = read_examples(reader, classes)
     fitted = list(compress(examples, is_fitted))
     report_classes(classes, fitted)
-    is_sparse = has_unlabeled or 2 * sum(each.is_sparse for each in fitted) >= len(fitted)
+    is_sparse = 2 * sum(each.is_sparse for each in fitted) >= len(fitted)
     fit = partial(fit_classifier, classes=classes, is_sparse=is_sparse, min_object_area=min_object_area)
     classifier = fit(fitted)
     logger.info("fitted on %d images, with the classes %s", len(fitted), ", ".join(classes.names))
