@@ -1,6 +1,8 @@
 """Read images and masks in any common format."""
 
 import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
@@ -34,6 +36,10 @@ _OTHER_TIFF_SUFFIXES = (
     *(".3fr", ".arw", ".cr2", ".dcr", ".dng", ".erf", ".fff", ".gpr", ".iiq", ".k25", ".kdc", ".mef", ".mos"),
     *(".nef", ".nrw", ".orf", ".pef", ".raw", ".rw2", ".rwl", ".sr2", ".srf", ".srw", ".msk", ".ovr"),
 )
+
+
+class AsStored(Path):
+    """A file whose source of masks or channels ignores the EXIF orientation of the images."""
 
 
 class ImageReader(NamedTuple):
@@ -136,14 +142,30 @@ def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
     """Turn what a `file` holds for an image, (H, W, ...), with that, if EXIF turns it and they lie across.
 
     Phones write depth and masks so beside an upright photo. Half turns show in no size; they are
-    logged, once. Raises `InputError` if both files have a georeference, and these differ.
+    logged once, unless the file is `AsStored`. Raises `InputError` if their georeferences differ.
     """
     check_same_grid(image, file)
     (height, width), orientation = read_header(image) if image.is_file() else ((1, 1), None)
-    if orientation in (5, 6, 7, 8) and (height - width) * (pixels.shape[0] - pixels.shape[1]) > 0:
+    if orientation in (5, 6, 7, 8) and height != width:
+        return turn(pixels, orientation) if _lies_across(pixels, height, width) else pixels
+    if isinstance(file, AsStored) and not (is_image(file) and read_header(file)[1] == orientation):
         return turn(pixels, orientation)
     warn_if_turned(image, file)
     return pixels
+
+
+def lie_as_stored(images: Iterable[Path], read: Callable[[Path], np.ndarray]) -> bool:
+    """Return True if what a source holds for its first sideways image, (H, W, ...), lies across that."""
+    for image in images:
+        with suppress(InputError):  # The error is reported when the image is used.
+            (height, width), orientation = read_header(image)
+            if orientation in (5, 6, 7, 8) and height != width:
+                return _lies_across(read(image), height, width)
+    return False
+
+
+def _lies_across(pixels: np.ndarray, stored_height: int, stored_width: int) -> bool:
+    return (stored_height - stored_width) * (pixels.shape[0] - pixels.shape[1]) > 0
 
 
 def has_grid_of(file: Path, image: Path) -> bool:

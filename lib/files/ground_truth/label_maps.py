@@ -67,7 +67,7 @@ class LabelMapFile:
     def class_file(self) -> Path:
         """The class map that PASCAL VOC keeps for a map of objects, or else the file itself."""
         parts = ("SegmentationClass" if part == "SegmentationObject" else part for part in self.file.parts)
-        return path if (path := Path(*parts)).is_file() else self.file
+        return path if (path := self.file.with_segments(*parts)).is_file() else self.file
 
     def read(self, size: tuple[int, int], image: Path | None) -> StoredLabels:
         """Read the labels, with those of the `class_file`."""

@@ -40,7 +40,7 @@ from lib.files.ground_truth.label_maps import (
 )
 from lib.files.ground_truth.meaning import Decision, Label, Labelled
 from lib.files.ground_truth.vector_files import VectorFile
-from lib.files.images import is_image, read_stored
+from lib.files.images import AsStored, is_image, lie_as_stored, read_stored
 from lib.files.marks import SOFTWARE, mark_of, read_mark
 from lib.files.pairing.candidates import (
     NUMBER,
@@ -91,6 +91,20 @@ def find_labels(
     candidates = _list_candidates(images, sources, is_truth=is_truth, parameter=parameter)
     assign = assign_truth if is_truth else assign_constraints
     return assign(images, candidates, are_frames=are_frames, parameter=parameter)
+
+
+def orient_alike(found: Labelled) -> Labelled:
+    """Return the labels of images, with all label maps `AsStored` if those of a sideways image are."""
+    maps = {image: own[0].file for image, own in found.items() if own and isinstance(own[0], LabelMapFile)}
+    if not lie_as_stored(maps, lambda image: read_label_map(maps[image], is_named=True)):
+        return found
+    return {
+        image: [
+            replace(each, file=AsStored(each.file)) if isinstance(each, LabelMapFile) else each
+            for each in own
+        ]
+        for image, own in found.items()
+    }
 
 
 def find_keyframe_labels(

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from lib.files.pairing.clocks import normalize_times
+from lib.runtime.errors import InputError
 
 _DIGITS = re.compile(r"\d+")
 _DECIMAL = re.compile(r"(?<!\d)(?<!\d\.)(\d+)\.(\d+)(?!\.?\d)")  # not a part of 2024.01.05
@@ -100,6 +101,16 @@ def in_order(files: Iterable[Path]) -> list[Path]:
     parts = (re.split(r"(\d+)", name) for name in _align_decimals(original_names(files)))
     keys = [tuple(int(part) if part.isdecimal() else part for part in each) for each in parts]
     return [files[idx] for idx in sorted(range(len(files)), key=keys.__getitem__)]
+
+
+def check_one_order(images: Sequence[Path], source: Path) -> None:
+    """Raise `InputError` if images that are `in_order` have other positions in an alphabetical listing."""
+    for image, following in pairwise(images):
+        if following.name < image.name:
+            raise InputError(
+                f"{source} is paired by position, but {following} comes after {image.name} by number, and "
+                "before it alphabetically; name each file like its image, or pad the numbers with zeros"
+            )
 
 
 def read_numbers(names: Sequence[str]) -> list[tuple[int, ...]]:

@@ -25,6 +25,7 @@ from lib.files.pairing.kinds import (
 )
 from lib.files.pairing.names import match_names
 from lib.files.pairing.numbering import (
+    check_one_order,
     count_steps,
     counter_of,
     frame_interval,
@@ -37,7 +38,7 @@ from lib.files.pairing.numbering import (
     read_timestamps,
 )
 from lib.files.pairing.scenes import are_other_splits, count_shared, diverging_folders, keep_best, subject_of
-from lib.files.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file
+from lib.files.pairing.sequences import FrameSequence, by_frame, find_videos, is_in_video_file, videos_of
 from lib.files.pairing.titles import (
     is_doubtful,
     match_numbers,
@@ -165,7 +166,7 @@ def pair_files(
 
 
 def log_pairs(pairs: Mapping[Path, Match]) -> None:
-    """Log the least certain pair, as a warning if its names raise a doubt, and count the unequal names."""
+    """Log the least certain pair, as a warning if it is doubtful; raise `InputError` for an ambiguous one."""
     if not pairs:
         return
     image = max(pairs, key=lambda image: list(Rule).index(pairs[image].rule))
@@ -174,6 +175,11 @@ def log_pairs(pairs: Mapping[Path, Match]) -> None:
     text = f"paired {image} with {candidates[0].file} by {rule.value}"
     text += f"; {n_guessed} of {len(pairs)} not paired by name"
     if rule is Rule.POSITION:
+        videos = videos_of(pairs)
+        for video in dict.fromkeys(videos[each] for each, match in pairs.items() if match.rule is rule):
+            files = [pairs[each].candidates[0].file for each in video.frames if each in pairs]
+            if counter_of(files, with_ticks=True):  # Timestamps cannot come from a listing of the images.
+                check_one_order(video.frames, files[0].parent)
         logger.warning("%s; the names differ, so the files are matched in order", text)
     elif rule is not Rule.TIME and is_doubtful(image, candidates[0], has_name=rule is Rule.NAME):
         logger.warning("%s; their words differ, so check that they belong together", text)
