@@ -28,8 +28,8 @@ _NOISE = 1.0  # gray values that are added to each warping error, so that two go
 _MAX_ERROR_RATIO = 0.75
 _MAX_REMAINDER = 0.9  # of the error without any flow; a flow that leaves more explains no motion
 
-# Flow may be stored for another resolution, divided by 20 as for FlowNet, or in the 64ths of KITTI.
-_FACTORS = 1 / 64, 1 / 20, 1 / 8, 1 / 4, 1 / 2, 2, 4, 8, 20
+# Flow may be stored for another resolution, divided by 20 as for FlowNet, in 32nds, or in the 64ths of KITTI.
+_FACTORS = 1 / 64, 1 / 32, 1 / 20, 1 / 8, 1 / 4, 1 / 2, 2, 4, 8, 20
 _MAX_SCALED_RATIO = 0.6  # Estimates fall short of fast motion, so another scale must fit much better.
 _MIN_CHANGE = 5  # A pixel has changed if it differs by this multiple of the median difference of two frames.
 # In such pixels, flow that is too short by more than this factor leaves this fraction of the error without

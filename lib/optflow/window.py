@@ -16,7 +16,7 @@ import numpy as np
 
 from lib.files.videos import Video, show_frame
 from lib.optflow.archive import FlowArchive
-from lib.optflow.consistency import drop_invalid_directions, is_still, stack_directions
+from lib.optflow.consistency import drop_invalid_directions, invert_flow, is_still, stack_directions
 from lib.optflow.estimation import estimate_direction
 from lib.optflow.files import FlowFiles
 from lib.optflow.repeats import choose_copy, group_copies, is_repeat
@@ -99,8 +99,17 @@ class FrameWindow:
 
     def flow(self, source: int, target: int) -> np.ndarray:
         """Return the flow (H, W, 2) from one frame to another, as (dy, dx). Callers share the array."""
-        if self.stored is None:
-            return self.cache.get(self._key, source, target, partial(self._estimate, source, target))
+        compute = self._estimate if self.stored is None else self._complete
+        return self.cache.get(self._key, source, target, partial(compute, source, target))
+
+    def _complete(self, source: int, target: int) -> np.ndarray:
+        """Return stored flow, or the inverted other direction if it is zero although the frames differ."""
+        flow = self._stored_flow(source, target)
+        if flow.any() or not 0 <= target < self.n_frames or self._is_repeat(source, target):
+            return flow
+        return invert_flow(self._stored_flow(target, source))
+
+    def _stored_flow(self, source: int, target: int) -> np.ndarray:
         both = self.cache.get(self._key, source, "stored", partial(self._read_stored, source))
         return both[..., :2] if target > source else both[..., 2:]
 
@@ -121,7 +130,10 @@ class FrameWindow:
                 self.cache.forget(self._key, *pair)
         with suppress(InputError):  # Stored flow works alone.
             images = self._show(first, second)
-        is_inverted = self.stored is not None and self.stored.is_inverted
+        is_inverted = self.stored is not None and (
+            self.stored.is_inverted
+            or self._stored_flow(first, second).any() != self._stored_flow(second, first).any()
+        )
         return is_shot_change(*flows, images, is_inverted=is_inverted)
 
     def _is_needed(self, source: int, target: int) -> bool:

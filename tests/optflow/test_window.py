@@ -4,6 +4,7 @@ import pickle
 import tracemalloc
 import weakref
 from itertools import pairwise
+from pathlib import Path
 from unittest.mock import Mock
 
 import cv2
@@ -18,8 +19,9 @@ from lib.files.videos import _read_image_file, open_video
 from lib.optflow import window
 from lib.optflow.estimation import estimate_direction
 from lib.optflow.settings import FlowSettings
-from lib.optflow.sources import flows_of_images
+from lib.optflow.sources import flows_of_images, open_video_flow
 from lib.optflow.speed import LocalGaps, choose_frame_gaps, measure_speeds
+from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.runtime.errors import InputError
 from lib.runtime.threads import worker_threads
 from lib.segmenter import Segmenter
@@ -302,3 +304,44 @@ def test_a_graph_takes_a_gap_but_links_adjacent_frames(caplog):
 def test_a_graph_rejects_an_unusable_gap(model, options):
     with pytest.raises(InputError, match="frame_gap"):
         VideoGraph(Segmenter.from_checkpoint(model), film(2, 1)[0], **options)
+
+
+def write_stored_flow(forward_factor, backward_factor):
+    """Write a clip with a panning camera, and its flow times a factor; return the files of its frames."""
+    frames, masks = film(4, 3, pan=-3, noise=0)
+    write_frames(Path("clip"), frames)
+    for name, factor, first in (("forward", forward_factor, 0), ("backward", -backward_factor, 1)):
+        Path(name).mkdir(exist_ok=True)
+        for idx in range(first, first + 3):
+            np.save(
+                f"{name}/{idx:05}.npy", np.float32(np.dstack([-3 * factor * ~masks[idx], 0 * masks[idx]]))
+            )
+    return sorted(Path("clip").iterdir())
+
+
+STORED = SETTINGS._replace(paths=(Path("forward"), Path("backward")))
+
+
+@pytest.mark.parametrize("factors", [(1, 0), (0, 1)], ids=["backward", "forward"])
+def test_a_stored_direction_of_zeros_is_missing(factors, caplog):
+    files = write_stored_flow(*factors)
+    video = open_video(Path("clip"))
+    streamed = read_frames(video, video.read_raw(), FrameFiles(open_video_flow(STORED, video)), STORED)
+    for flows in (
+        [each.read(SHAPE) for each in flows_of_images(files, STORED)],
+        [each.flow for each in streamed],
+    ):
+        for flow in flows[1:3]:
+            np.testing.assert_allclose(np.median(flow.channels, axis=(0, 1)), [0, -3, 0, 3])
+    assert "consistency" not in caplog.text
+
+
+def test_zeros_between_equal_frames_are_flow():
+    frame, stored = accept_image(ASTRONAUT[:32, :48]), Mock()
+    stored.read_frame.return_value = np.tile(np.float32([0, 3, 0, 0]), (32, 48, 1))
+    assert not window.FrameWindow(lambda _: frame, 2, SETTINGS, stored).flow(1, 0).any()
+
+
+def test_flow_in_32nds_of_a_pixel_is_told_its_factor():
+    with pytest.raises(InputError, match=r"multiplied by 0\.03125"):
+        flows_of_images(write_stored_flow(32, 32), STORED)
