@@ -338,3 +338,13 @@ def test_the_model_may_be_a_name_a_path_or_a_segmenter(tmp_path):
 def test_an_unsuitable_model_is_rejected(model, message):
     with pytest.raises(InputError, match=message):
         superpixels(np.zeros((8, 8, 3)), 4, model=model)
+
+
+def test_a_named_model_is_used_or_rejected():
+    rgbd = np.random.default_rng(0).random((24, 40, 4))
+    np.testing.assert_array_equal(superpixels(rgbd, 6, model="none"), superpixels(rgbd, 6))
+    for image, options in ((rgbd, {}), (rgbd[..., :3], {"convert2lab": False})):
+        with pytest.raises(InputError, match=r'"none" clusters any channels.*`extra`'):
+            superpixels(image, 6, model="fast", **options)
+    small = astronaut()[:240:10, 100:400:10]
+    assert (superpixels(small, 6, model="fast") != superpixels(small, 6, model="none")).any()
