@@ -187,6 +187,8 @@ def _describe_change(name: str, earlier: Any, value: Any) -> str:
     dataset, _, kind = name.removeprefix("data.").partition(f".{CONTENTS}.")
     if kind:
         return f"the files with the {kind} of {dataset} have changed"
+    if name.endswith("sha256"):
+        return f"the files of {name.partition('.')[2].rpartition('.')[0]} have changed"
     values = f"is {earlier}, not {value}"
     return f"{name} {values if len(values) < 200 else 'differs'}"
 

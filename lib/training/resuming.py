@@ -5,6 +5,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
+from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.errors import InputError
 from lib.training.recipe import RunSettings
 
@@ -38,11 +39,18 @@ def find_contradiction(
     for name, value in ours.items():
         expected = stored.get(name, value)
         is_same_file = isinstance(value, Path) and value.resolve() == Path(str(expected)).resolve()
+        is_same_file |= isinstance(value, str | Path) and str(value) == find_pretrained(expected)
         is_in_both = value is not None and str(expected) != "None"  # train_contours.py stores text.
         may_have_moved = name in MOVED_DATA and is_in_both
         if value != expected and not (name in free or is_same_file or may_have_moved):
             return name
     return None
+
+
+def find_pretrained(stored: Any) -> Any:
+    """Return the pretrained model that a stored option names in any installation, or else that option."""
+    own = (path for path in SHIPPED_WEIGHTS.values() if path.parts[-2:] == Path(str(stored)).parts[-2:])
+    return next(map(str, own), stored)
 
 
 def check_resumed(

@@ -131,7 +131,7 @@ def test_limit_metrics_and_resume(base_argv, bsds_root, davis_root, tmp_path, ca
         bsds_root / "BSDS500/data/images/test/100.jpg", quality=50
     )
     error = fails_with(eval_base_model.main, [*argv, "--resume"], capsys)
-    assert "data.BSDS500 test.sources_sha256" in error
+    assert "the files of BSDS500 test have changed" in error
 
 
 def test_composite_beside_its_base(

@@ -11,6 +11,7 @@ import train_contours
 import train_optflow_composite_model
 from helpers import fails_with
 from scenes import make_scenes, write_scenes
+from ssn_superpixels import shipped_weights
 
 SHORT = "--train_iter 1 --batchsize 1 --crop_size 48 --val_nspix 6 --nworkers 0 --device cpu"
 ON_IMAGES = f"--data_root data/images {SHORT}"
@@ -52,6 +53,25 @@ def test_a_contradiction_names_the_option_of_the_training_script(capsys):
     main(options.split())
     error = fails_with(main, ["--resume=auto", "--labels=data/labels"], capsys)
     assert "--labels ['data/labels'] contradicts" in error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "option"),
+    [("adapt", "init_weights"), ("depth", "base_model_weights"), ("detector", "init_weights")],
+)
+@pytest.mark.usefixtures("real_loading")
+def test_a_pretrained_model_is_the_same_after_its_installation_has_moved(name, option):
+    main, options = RUNS[name]
+    argv = [*options.split(), "--out_dir=log" if name == "detector" else "--resume=auto"]
+    Path("old/trained_models").mkdir(parents=True)
+    main([*argv, f"--{option}={Path(shutil.copy(shipped_weights('fast'), 'old/trained_models')).absolute()}"])
+    shutil.rmtree("old")
+    shutil.copytree("log", "kept")
+    for given in ([f"--{option}=fast"], []):
+        shutil.copytree("kept", "log", dirs_exist_ok=True)
+        main([*argv, *given, "--train_iter=2"])
+        assert torch.load("log/last_model.pth")["step"] == 2
 
 
 def test_copying_a_detector_replaces_no_model(base_weights, tmp_path, capsys):
