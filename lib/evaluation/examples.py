@@ -4,7 +4,6 @@ The rows are chosen from the scores, so only their few images are segmented agai
 """
 
 import math
-import statistics
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ from lib.evaluation.comparisons import Comparison, RunScores, sign_of
 from lib.evaluation.figures import draw_panels, write_sheet
 from lib.evaluation.methods import Method, Run, Setting, display_names
 from lib.evaluation.record import PICTURES, EvaluationSet
-from lib.evaluation.tables import group, mean, rename
+from lib.evaluation.tables import group, mean
 from lib.metrics.definitions import PAIR_METRICS, Metric
 from lib.runtime.defaults import BASE
 from lib.runtime.reuse import NetworkCache
@@ -34,11 +33,11 @@ def write_examples(
     comparisons: Sequence[Comparison],
     shown: Sequence[Metric],
 ) -> None:
-    """Write `<file_name>_comparison.png`, at the median of the requested numbers.
+    """Write `<file_name>_comparison.png`, at the requested number with the largest difference.
 
     The images are ranked by the difference between the `evaluated` method and its strongest competitor, in
     the first `shown` metric that needs ground truth. If that competitor is a label folder, all methods get
-    its number of superpixels. Without a competitor, the images are ranked by their scores.
+    its number of superpixels. Without a competitor, the images are ranked by their scores at the median.
     """
     directed = [metric for metric in shown if metric.higher_is_better is not None]
     ranking = [metric for metric in directed if metric.name in PAIR_METRICS] + directed
@@ -46,18 +45,19 @@ def write_examples(
         return
     metric, titles = ranking[0], display_names(methods)
     own_runs = [run for run in runs if run.means["method"] == evaluated]
-    count = statistics.median_high({run.means["requested"] for run in own_runs})
-    ours = next(run for run in own_runs if run.means["requested"] == count)
-    pos_scale = ours.means["pos_scale"]
+    pos_scale = own_runs[0].means["pos_scale"]
+    own_runs = [run for run in own_runs if run.means["pos_scale"] == pos_scale]
+    rivals = filter(None, (_find_strongest(run, comparisons, metric) for run in own_runs))
 
-    if rival := _find_strongest(ours, comparisons, metric):
+    if rival := max(rivals, key=lambda pair: abs(_measure_gain(pair, metric)), default=None):
         ours = rival.ours
         values = _score_images(ours, metric) - _score_images(rival.theirs, metric)
-        (difference,) = rename([rival.to_row()], titles)
-        caption = f"{each.name}. The rows are ranked by the {metric.symbol} of {difference['method']}."
+        first, second = (titles.get(name, name) for name in (evaluated, rival.theirs.means["method"]))
+        caption = f"The images are chosen by the {metric.symbol} of {first} compared with {second}."
     else:
+        ours = sorted(own_runs, key=lambda run: run.means["requested"])[len(own_runs) // 2]
         values = _score_images(ours, metric)
-        caption = f"{each.name}. The rows are ranked by their {metric.symbol}."
+        caption = f"The images are chosen by their {metric.symbol}."
 
     images, cache, rows = list(group(ours.rows, ["image"]).values()), NetworkCache(), []
     for idx, kind in choose_examples(sign_of(metric) * values, groups_of(ours.dataset)[0]):
@@ -68,8 +68,7 @@ def write_examples(
             scale = pos_scale if pos_scale in method.pos_scales else method.pos_scales[0]
             columns[titles.get(method.name, method.name)] = method, Setting(n_spixels, scale)
         columns |= {folder.name: (folder, Setting(None)) for folder in each.label_folders if image in folder}
-        name = f"{kind}, {values[idx]:+.4f}" if rival else kind
-        rows.append((name, draw_panels(image, columns, metric, cache)))
+        rows.append((f"{kind} case", draw_panels(image, columns, metric, cache)))
     if rows:
         write_sheet(out_dir / PICTURES / f"{each.file_name}_comparison.png", rows, caption)
 
@@ -101,10 +100,11 @@ def _find_strongest(ours: RunScores, comparisons: Sequence[Comparison], metric: 
         at_their_count = f"{ours.means['method']}@{pair.theirs.means['method']}", ours.means["pos_scale"]
         return pair.ours is ours or run == at_their_count
 
-    def gain(pair: Comparison) -> float:
-        return sign_of(metric) * (pair.ours.means[metric.name] - pair.theirs.means[metric.name])
+    return min(filter(is_own, comparisons), key=lambda pair: _measure_gain(pair, metric), default=None)
 
-    return min(filter(is_own, comparisons), key=gain, default=None)
+
+def _measure_gain(pair: Comparison, metric: Metric) -> float:
+    return sign_of(metric) * (pair.ours.means[metric.name] - pair.theirs.means[metric.name])
 
 
 def _score_images(run: RunScores, metric: Metric) -> np.ndarray:

@@ -21,12 +21,12 @@ from lib.outputs.drawing import draw_boundaries, draw_flow
 from lib.outputs.plots import Curve, Panel, draw_sheet, plot_curves, save_figure
 from lib.runtime.reuse import NetworkCache
 
-_LEAK_COLOR = 255, 0, 0  # RGB
+_LEAK_COLOR, _LINE_COLOR = (255, 0, 0), (0, 40, 200)  # RGB; a dark line stays visible on a pale image
 _LEAKS = "Red pixels get a wrong label if each superpixel takes its majority label."
 _N_SHEET_IMAGES = 4  # in the figure of a training run
 _SHEET_DPI = 200
 _MAX_SHOWN_CHANNELS = 3  # Each extra channel takes a column.
-_PANEL_PIXELS = 640  # A ground-truth boundary is 2 pixels wide in an image that is this wide.
+_LINES_PER_PANEL = 240  # This many boundaries fill the width of an image, so they are visible in print.
 
 
 def write_curves(out_dir: Path, dataset: EvaluationSet, runs: Sequence[Row], shown: Sequence[Metric]) -> None:
@@ -69,7 +69,7 @@ def draw_panels(
 ) -> dict[str, Panel]:
     """Draw the first annotation of an image, its extra channels, and each run, by their titles."""
     gt_labels = image.annotations[0]
-    width = math.ceil(2 * gt_labels.shape[1] / _PANEL_PIXELS)
+    width = math.ceil(gt_labels.shape[1] / _LINES_PER_PANEL)
     panels = {"ground truth": Panel(draw_boundaries(image.image_rgb, gt_labels, width=width), image.name)}
     panels |= _draw_extra(image)
     label_maps, _ = segment_image(image, list(runs.values()), cache)
@@ -87,14 +87,17 @@ def write_sheet(path: Path, rows: Sequence[tuple[str, Mapping[str, Panel]]], cap
 
 
 def draw_leaks(image_rgb: np.ndarray, labels: np.ndarray, gt_labels: np.ndarray) -> np.ndarray:
-    """Draw superpixels over the image in gray, and color the pixels red that ASA counts as errors.
+    """Draw superpixels over the image in pale gray, and color the pixels red that ASA counts as errors.
 
     These pixels lie outside the ground truth segment that their superpixel overlaps most.
     """
     spixels, segments = LabelMap(labels), LabelMap(gt_labels, with_void=True)
     majority = Pair(spixels, segments).majority
     leaks = (segments.labels != VOID) & (majority[spixels.labels] != segments.labels)
-    picture = draw_boundaries(np.asarray(Image.fromarray(image_rgb).convert("L").convert("RGB")), labels)
+    pale = np.asarray(Image.fromarray(image_rgb).convert("L").convert("RGB")) // 2 + 128
+    picture = draw_boundaries(
+        pale, labels, color=_LINE_COLOR, width=round(labels.shape[1] / _LINES_PER_PANEL) or 1
+    )
     picture[leaks] = _LEAK_COLOR  # Most errors are thin, so a boundary would hide them.
     return picture
 

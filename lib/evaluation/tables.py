@@ -30,6 +30,7 @@ CURVE = ("method", "pos_scale")  # These columns identify a curve.
 RUN = ("method", "requested", "pos_scale")  # These columns identify a run, which is one point of a curve.
 
 COUNT_RANGE = (100, 1000)  # Curves are averaged over this range of measured superpixels.
+_SAME_SPAN = 0.9  # If all curves share this fraction of their counts, their own means are skipped as repeats.
 
 DIFFERENCE_TITLE = "Paired differences"
 SAME_COUNT_TITLE = "At the same number of superpixels in each image"
@@ -279,12 +280,15 @@ def write_tables(
         own, common = average_curves(dataset_rows)
         all_curves += own + common
         videos = [row for row in summaries if row["video"] and row["dataset"] == dataset]
+        has_choice = any(run["pairs"] > run["images"] for run in runs)
+        spans = [row["to"] - row["from"] for row in own + common]
+        is_alike = bool(common) and min(spans) > _SAME_SPAN * max(spans)
         parts = {
             "Means": runs,
-            "Worst annotation of each image": worst if pair_metrics else [],
+            "Worst annotation of each image": worst if pair_metrics and has_choice else [],
             "Means over the counts that all curves cover": common,
-            "Means over each curve's own part of {} to {}".format(*COUNT_RANGE): own,
-            "Videos": videos,
+            "Means over each curve's own part of {} to {}".format(*COUNT_RANGE): [] if is_alike else own,
+            "Videos": videos if len(group(videos, ["video"])) > 1 else [],
         }
         tables = {}
         for title, part in parts.items():

@@ -34,12 +34,17 @@ class Shifted:
 def draw(tmp_path, monkeypatch, all_samples):
     """A function that evaluates methods on 11 images, and returns the rows and the caption of the figure."""
 
-    def draw(*methods, metric="asa"):
+    def draw(*methods, metric="asa", counts=(2,)):
         sheets = []
         monkeypatch.setattr(figures, "draw_sheet", lambda *arguments: sheets.append(arguments))
         monkeypatch.setattr(figures, "save_figure", lambda *arguments, **options: None)
         images = [SegmentedImage(str(idx), np.zeros((20, 100, 3), np.uint8), [HALVES]) for idx in range(11)]
-        options = {"n_spixels": [2], "metrics": [metric], "device": torch.device("cpu"), "out_dir": tmp_path}
+        options = {
+            "n_spixels": counts,
+            "metrics": [metric],
+            "device": torch.device("cpu"),
+            "out_dir": tmp_path,
+        }
         run_evaluation(methods, [EvaluationSet("Set", "set", images)], **options)
         (sheet,) = sheets
         return sheet
@@ -47,24 +52,58 @@ def draw(tmp_path, monkeypatch, all_samples):
     return draw
 
 
-@pytest.mark.parametrize(("metric", "sign"), [("asa", 1), ("ue_bergh", -1)])
-def test_rows_are_ranked_against_the_strongest_competitor(draw, metric, sign):
+@pytest.mark.parametrize("metric", ["asa", "ue_bergh"])
+def test_rows_are_ranked_against_the_strongest_competitor(draw, metric):
     ours, weak, strong = Shifted("ours", 11 * [5]), Shifted("weak", range(30, 8, -2)), Shifted("b", range(11))
     rows, caption = draw(ours, weak, strong, metric=metric)
-    assert "of ours - b" in caption
+    assert "of ours compared with b" in caption
     assert all(list(panels) == ["ground truth", "ours", "weak", "b"] for _, panels in rows)
     named = {panels["ground truth"].caption: name for name, panels in rows}
-    assert named.pop("5") == "typical, +0.0000"
+    assert named.pop("5") == "typical case"
     assert named.pop("4" if "4" in named else "6").startswith("typical")
-    expected = {"10": ("best", 0.05), "9": ("best", 0.04), "0": ("worst", -0.05), "1": ("worst", -0.04)}
-    assert named == {image: f"{kind}, {sign * gain:+.4f}" for image, (kind, gain) in expected.items()}
+    assert named == {"10": "best case", "9": "best case", "0": "worst case", "1": "worst case"}
     assert ours.n_calls == 11 + 6
+
+
+@pytest.mark.parametrize("shifts", [{2: 9, 3: 6, 4: 5}, {2: 5, 3: 6, 4: 1}], ids=["gain", "loss"])
+def test_the_count_with_the_largest_difference_is_shown(draw, shifts):
+    class ByCount(Shifted):
+        def segment(self, image, settings):
+            return [
+                np.int32(np.indices(HALVES.shape)[1] >= 50 + self.shifts[each.n_spixels]) for each in settings
+            ]
+
+    rows, _ = draw(ByCount("ours", dict.fromkeys(shifts, 5)), ByCount("theirs", shifts), counts=list(shifts))
+    assert rows[0][1]["theirs"].caption.startswith("ASA 0.9100" if shifts[2] == 9 else "ASA 0.9900")
+
+
+def test_the_summary_repeats_no_table(tmp_path):
+    images = [
+        SegmentedImage(f"clip/{idx}", np.zeros((80, 100, 3), np.uint8), [HALVES.repeat(4, 0)])
+        for idx in (0, 1)
+    ]
+    options = {
+        "n_spixels": [120, 320],
+        "metrics": ["asa"],
+        "device": torch.device("cpu"),
+        "out_dir": tmp_path,
+    }
+    run_evaluation([GRID], [EvaluationSet("Set", "set", images)], **options)
+    titles = [line for line in (tmp_path / "summary.md").read_text().splitlines() if line.startswith("##")]
+    assert titles == ["## Means", "## Means over the counts that all curves cover"]
+
+
+def test_boundaries_are_visible_in_print():
+    labels = np.int32(np.indices((30, 1200))[1] >= 600)
+    drawn = figures.draw_leaks(np.zeros((30, 1200, 3), np.uint8), labels, labels)
+    printed = np.asarray(Image.fromarray(drawn).convert("L").reduce(6), int)  # 1.3 inches at 150 dpi
+    assert np.median(printed) - printed.min() > 30
 
 
 def test_a_single_method_is_ranked_by_its_scores(draw):
     rows, _ = draw(Shifted("ours", range(11)))
     shown = [(name, panels["ours"].caption) for name, panels in rows[::2]]
-    scores = {"typical": 0.95, "best": 1, "worst": 0.9}
+    scores = {"typical case": 0.95, "best case": 1, "worst case": 0.9}
     assert shown == [(name, f"ASA {score:.4f}, 2 superpixels") for name, score in scores.items()]
 
 
