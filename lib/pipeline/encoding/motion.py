@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lib.pipeline.arrays import sort
 from lib.pipeline.encoding.descriptors import Cues, find_slopes
 from lib.pipeline.preprocessing.resampling import average_blocks, fill_holes
 from lib.runtime.pipeline_settings import PipelineSettings
@@ -74,9 +75,11 @@ def describe_flow(flow: Tensor) -> Motion:
     other one. The device must support float64.
     """
     factor = max(1, round(math.sqrt(flow.shape[1] * flow.shape[2] / _N_CELLS)))
-    directions = (average_blocks(flow, factor) / factor).unflatten(3, (2, 2))
-    has_flow = torch.stack([(each.abs() > 0).flatten(1).any(dim=1) for each in directions.unbind(3)], dim=1)
-    coarse = fill_holes(directions.where(has_flow[:, None, None, :, None], -directions.flip(3)).flatten(3))
+    coarse = average_blocks(flow, factor) / factor
+    has_flow = (coarse.abs() > 0).any(dim=1).any(dim=1).unflatten(1, (2, 2)).any(dim=2)
+    if not has_flow.all():
+        coarse = coarse.where(has_flow.repeat_interleave(2, dim=1)[:, None, None], -coarse.roll(2, dims=3))
+    coarse = fill_holes(coarse)
     camera = fit_camera(coarse)
     relative = coarse - camera
     speeds = torch.hypot(relative[..., ::2], relative[..., 1::2])
@@ -99,26 +102,27 @@ def fit_camera(flow: Tensor) -> Tensor:
     """
     axes = (torch.linspace(-0.5, 0.5, n, dtype=torch.float64, device=flow.device) for n in flow.shape[1:3])
     y, x = torch.meshgrid(*axes, indexing="ij")
-    basis = torch.stack([torch.ones_like(x), x, y, x * x, x * y, y * y], dim=-1)
-    points = basis[::_FIT_STEP, ::_FIT_STEP].flatten(0, 1)
-    vectors = flow[:, ::_FIT_STEP, ::_FIT_STEP].flatten(1, 2).double()
-    from_center = 2 * points[:, 1:3].abs().amax(dim=1)  # 1 at the border
+    basis = torch.stack([torch.ones_like(x), x, y, x * x, x * y, y * y])
+    points = basis[:, ::_FIT_STEP, ::_FIT_STEP].flatten(1)  # (6, P)
+    vectors = flow[:, ::_FIT_STEP, ::_FIT_STEP].flatten(1, 2).mT.contiguous().double()  # (B, C, P)
+    # One product with the weights gives both sides of the normal equations.
+    terms = torch.cat([points.expand(len(flow), -1, -1), vectors], dim=1)
+    from_center = 2 * points[1:3].abs().amax(dim=0)  # 1 at the border
     prior = 1 + _BORDER_WEIGHT * from_center**4
     weights = prior = (prior / prior.sum()).expand(len(flow), -1)
     penalties = points.new_full((len(flow), 6), _RIDGE)
     for fit_idx in range(_N_FITS):
-        weighted = points.T * weights[:, None]
+        matrix, targets = ((points * weights[:, None]) @ terms.mT).tensor_split([6], dim=2)
         # Unlike `solve`, this function does not wait for a GPU.
-        coefficients, _ = torch.linalg.solve_ex(
-            weighted @ points + penalties.diag_embed(), weighted @ vectors
-        )
-        errors = (vectors - points @ coefficients).norm(dim=2)
+        coefficients, _ = torch.linalg.solve_ex(matrix + penalties.diag_embed(), targets)
+        errors = (vectors - coefficients.mT @ points).square_().sum(dim=1).sqrt_()
         typical = find_quantiles(errors, 0.5)[0][:, None]
-        weights = prior / (errors + (0.1 * typical + _MIN_ERROR))
+        weights = prior / errors.add(typical, alpha=0.1).add_(_MIN_ERROR)
         if fit_idx >= _N_L1_FITS:
-            weights = weights / (1 + errors / (typical + _MIN_ERROR))
-        penalties[:, 3:] = _CURVATURE_PENALTY / (coefficients[:, 3:].norm(dim=(1, 2))[:, None] + _MIN_ERROR)
-    return (basis.flatten(0, 1) @ coefficients).to(flow.dtype).view(flow.shape)
+            weights /= errors.div_(typical + _MIN_ERROR).add_(1)
+        curvature = torch.linalg.vector_norm(coefficients[:, 3:], dim=(1, 2))[:, None]
+        penalties[:, 3:] = _CURVATURE_PENALTY / (curvature + _MIN_ERROR)
+    return (basis.flatten(1).T @ coefficients).to(flow.dtype).view(flow.shape)
 
 
 def remove_camera_motion(flow: np.ndarray) -> np.ndarray:
@@ -128,7 +132,7 @@ def remove_camera_motion(flow: np.ndarray) -> np.ndarray:
 
 def find_quantiles(values: Tensor, *fractions: float) -> list[Tensor]:
     """Return quantiles of each row of values (B, n). This takes fewer operations than `torch.quantile`."""
-    ordered = values.sort(dim=1).values
+    ordered = sort(values)
     positions = [fraction * (values.shape[1] - 1) for fraction in fractions]
     return [ordered[:, math.floor(each)].lerp(ordered[:, math.ceil(each)], each % 1) for each in positions]
 

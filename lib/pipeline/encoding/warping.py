@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from lib.pipeline.arrays import sort
 from lib.pipeline.encoding.motion import Motion
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.resampling import fill_holes
@@ -94,7 +95,7 @@ def _compare(image: Tensor, warped: Tensor) -> Tensor:
     sampled = np.s_[..., ::_EXPOSURE_STEP, ::_EXPOSURE_STEP]
     ratios = ((image[sampled] + 1) / (warped[:, 0][sampled] + 1)).flatten(2)
     # On CUDA, `torch.use_deterministic_algorithms` rejects `median`.
-    gains = ratios.sort(dim=2).values[:, None, :, (ratios.shape[2] - 1) // 2, None, None]
+    gains = sort(ratios)[:, None, :, (ratios.shape[2] - 1) // 2, None, None]
     return warped.mul_(gains).clamp_(max=255).sub_(image[:, None]).abs_().mean(dim=2)
 
 
