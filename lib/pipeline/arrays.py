@@ -43,6 +43,8 @@ def stack(parts: Sequence[Array], device: torch.device | str | None = None) -> A
     """Stack arrays, or arrays and tensors on a `device`. If all parts are arrays, they take one transfer."""
     if all(isinstance(each, np.ndarray) for each in parts):
         return np.stack(parts) if device is None else to_device(np.stack(parts), device)
+    if len(parts) == 1:
+        return to_device(parts[0][None], device)
     on_device = [each if isinstance(each, Tensor) else to_device(each.copy(), device) for each in parts]
     return to_device(torch.stack(on_device), device)
 

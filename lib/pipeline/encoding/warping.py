@@ -57,12 +57,14 @@ def warping_errors(batch: Picture, motion: Motion) -> Tensor:
         for neighbor, axes in ((following, slice(0, 2)), (previous, slice(2, 4)))
         if neighbor is not None
     ]
-    has_following, has_previous = (batch.has_neighbors.flip(1) & motion.has_flow).T[..., None, None, None]
-    first, last = errors[0].where(has_following, errors[-1]), errors[-1].where(has_previous, errors[0])
+    first, last = errors[0], errors[-1]
+    counts = (batch.has_neighbors.flip(1) & motion.has_flow).T[..., None, None, None]  # following, previous
+    if not counts.all():
+        first, last = first.where(counts[0], last), last.where(counts[1], first)
     levels = torch.cat(
         [torch.minimum(first, last), torch.maximum(first, last), _local_contrast(image)], dim=1
     )
-    return levels.div_(_NOISE).add_(1).log_().sub_(_OFFSET).mul_(has_following | has_previous).movedim(1, -1)
+    return levels.div_(_NOISE).add_(1).log_().sub_(_OFFSET).mul_(counts.any(dim=0).float()).movedim(1, -1)
 
 
 def _nearby_motion(motion: Motion, preference: float, size: int) -> Tensor:
@@ -81,8 +83,10 @@ def _nearby_motion(motion: Motion, preference: float, size: int) -> Tensor:
 def _warp(neighbor: Tensor, flows: Tensor) -> Tensor:
     """Sample neighbors (B, 3, H, W) where flows (B, N, 2, H, W) of (dy, dx) point, as (B, N, 3, H, W)."""
     height, width = neighbor.shape[2:]
-    y, x = ((2 * torch.arange(n, device=flows.device).float() + 1) / n - 1 for n in (height, width))
-    grid = torch.stack([x + flows[:, :, 1] * (2 / width), y[:, None] + flows[:, :, 0] * (2 / height)], dim=2)
+    grid = flows.flip(2)
+    for plane, length, shape in zip(grid.unbind(2), (width, height), ((-1,), (-1, 1)), strict=True):
+        centers = (2 * torch.arange(length, device=flows.device).float() + 1) / length - 1
+        plane.mul_(2 / length).add_(centers.view(shape))
     copies = neighbor[:, None].expand(-1, flows.shape[1], -1, -1, -1).flatten(0, 1)
     warped = F.grid_sample(
         copies, grid.flatten(0, 1).movedim(1, -1), padding_mode="border", align_corners=False

@@ -94,9 +94,9 @@ def fill_holes(values: Array) -> Array:
     Unlike the nearest measured value, this creates no edges within a hole.
     """
     xp, shape = namespace(values), values.shape[-3:-1]
-    is_measured = xp.isfinite(values)
-    if is_measured.all():
+    if xp.isfinite(values.min()) & xp.isfinite(values.max()):  # PyTorch is slow to test every value.
         return values
+    is_measured = xp.isfinite(values)
     if shape == (1, 1):
         return xp.where(is_measured, values, 0)
     return xp.where(is_measured, values, upsample_cells(fill_holes(average_blocks(values, 2)), 2, shape))
