@@ -27,10 +27,12 @@ _CHUNK_PIXELS = 2**19  # of the images that run at once on arrays; more would be
 # The graph stages launch thousands of operations, whatever the size of a batch. Tensors therefore pay only
 # from this many pixels on, counted after downsampling.
 _MIN_DEVICE_PIXELS = 10**6
-_MAX_DEVICE_PIXELS = 2**24  # keeps every tensor of a chunk below the 2 ** 31 entries that some kernels allow
+# These limits, before and after downsampling, keep each tensor below the 2 ** 31 entries that kernels allow.
+_MAX_IMAGE_PIXELS, _MAX_DOWNSAMPLED_PIXELS = 2**28, 2**24
 
-# Peak memory of a chunk on a GPU: per pixel of the images, per pixel after downsampling, and more for a head.
-_IMAGE_BYTES, _DOWNSAMPLED_BYTES, _HEAD_BYTES = 150, 1500, 4000
+# Memory of a chunk: per pixel of the images, per pixel after downsampling, and more for a head. This is at
+# least 1.5 times the peak that CPU tensors reach at 480p.
+_IMAGE_BYTES, _DOWNSAMPLED_BYTES, _HEAD_BYTES = 100, 800, 2000
 
 
 def count_on_device(stages: Stages, n_images: int, shape: tuple[int, ...], request: Request) -> int:
@@ -46,7 +48,8 @@ def count_on_device(stages: Stages, n_images: int, shape: tuple[int, ...], reque
     if not (merges_batches(plan) and plan.doubles_labels) or n_images * n_pixels < _MIN_DEVICE_PIXELS:
         return 0
     n_bytes = math.prod(shape) * _IMAGE_BYTES + n_pixels * (_DOWNSAMPLED_BYTES + plan.with_head * _HEAD_BYTES)
-    return max(1, min(count_free_bytes(device) // n_bytes, _MAX_DEVICE_PIXELS // n_pixels))
+    limit = min(_MAX_IMAGE_PIXELS // math.prod(shape), _MAX_DOWNSAMPLED_PIXELS // n_pixels)
+    return max(1, min(count_free_bytes(device) // n_bytes, limit))
 
 
 def segment_chunks(

@@ -22,9 +22,9 @@ from lib.pipeline.arrays import (
     take,
     to_bits,
 )
-from lib.pipeline.regions.connectivity import OUTSIDE, find_runs, look_up
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.pipeline.regions.neighborhoods import SIDES, Neighborhoods
-from lib.pipeline.regions.region_graph import RegionGraph
+from lib.pipeline.regions.region_graph import RegionGraph, sum_moments
 
 # Weights of the energy terms. An increase of the feature term is free up to the tolerance. The squared
 # distance to the centroid is divided by the squared radius of a disk with the area of the region. All values
@@ -61,7 +61,7 @@ def settle_borders(graph: RegionGraph, regions: Array) -> Array:
     pixel = nonzero(_find_boundary(region, grid.stride) & is_free)  # movable boundary pixels
     index_of = xp.empty_like(region, dtype=xp.int64)  # position in a list of pixels, to remove duplicates
     priority_at = xp.full_like(region, _STAYS, dtype=xp.uint8)
-    moments = _region_moments(region, grid, n_regions)
+    moments = sum_moments(region, grid, n_regions)
     pixel_features = graph.features.reshape(-1, graph.features.shape[-1])
     features = _mean_features(graph, regions, n_regions, pixel_features.shape[1])
 
@@ -132,11 +132,3 @@ def _find_boundary(values: Array, stride: int) -> Array:
         is_boundary[step:] |= differs
         is_boundary[:-step] |= differs
     return is_boundary
-
-
-def _region_moments(region: Array, grid: Neighborhoods, n_regions: int) -> Array:
-    """Return the area of each region and the sums of its row and column coordinates, (n_regions, 3)."""
-    xp, starts = namespace(region), find_runs(region)  # The last run lies in the margin.
-    n_pixels, (row, col) = cast(xp.diff(starts), "float64"), grid.locate(starts[:-1])
-    values = xp.stack([n_pixels, n_pixels * row, n_pixels * (col + (n_pixels - 1) / 2)]).T
-    return sum_at(region.take(starts[:-1]) - OUTSIDE, values, n_regions + 1)[1:]

@@ -5,11 +5,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lib.pipeline.arrays import Array, arange, as_array, cast, namespace, take
+from lib.pipeline.arrays import Array, arange, as_array, as_labels, cast, namespace, take
 from lib.pipeline.regions.adjacency import find_edges
 from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.neighborhoods import Neighborhoods
 from lib.pipeline.regions.pooling import accept_labels, check_labels_below, count_spixels
-from lib.pipeline.regions.region_graph import sum_regions
+from lib.pipeline.regions.region_graph import sum_moments
 from lib.runtime.device import is_discrete_gpu, to_device
 
 
@@ -73,22 +74,20 @@ def batch_graph(labels: Array, n_spixels: int | None = None) -> BatchGraph:
     n_spixels, device = count_spixels(labels, n_spixels), labels.device
     check_labels_below(labels, n_spixels)
     labels = labels if labels.ndim == 3 else labels[None]
-    labels = (
-        labels if is_discrete_gpu(device) else as_array(labels)
-    )  # Arrays are faster, and MPS has no float64.
-    (n_images, height, width), xp = labels.shape, namespace(labels)
-    images, n_nodes = arange(n_images, like=labels), n_images * n_spixels
-    nodes = xp.where(labels < 0, OUTSIDE, labels + n_spixels * images[:, None, None])
-    sizes = sum_regions(nodes, None, n_nodes)
-    axes = arange(height, like=nodes)[:, None], arange(width, like=nodes)
-    sums = xp.stack([sum_regions(nodes, xp.broadcast_to(each, nodes.shape), n_nodes) for each in axes], 1)
+    if not is_discrete_gpu(device):  # Arrays are faster on a CPU, and MPS has no float64.
+        labels = as_array(labels)
+    n_nodes, grid = len(labels) * n_spixels, Neighborhoods(labels.shape, like=labels)
+    nodes = as_labels(labels) + as_labels(n_spixels * arange(len(labels), like=labels))[:, None, None]
+    nodes[labels < 0] = OUTSIDE
+    moments = sum_moments(grid.pad(nodes, OUTSIDE), grid, n_nodes)
+    sizes = moments[:, :1]
     edges, lengths = find_directed_edges(nodes, n_nodes)
     return BatchGraph(
         edge_index=to_device(edges, device),
         edge_attr=to_device(cast(lengths[:, None], "float32"), device),
-        pos=to_device(cast(sums / sizes.clip(min=1)[:, None], "float32"), device),
-        sizes=to_device(cast(sizes, "int64"), device),
-        batch=torch.arange(n_images, device=device).repeat_interleave(n_spixels),
+        pos=to_device(cast((moments[:, 1:] - sizes) / sizes.clip(min=1), "float32"), device),
+        sizes=to_device(cast(sizes[:, 0], "int64"), device),
+        batch=torch.arange(len(labels), device=device).repeat_interleave(n_spixels),
     )
 
 

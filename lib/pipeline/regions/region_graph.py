@@ -13,6 +13,7 @@ from lib.pipeline.arrays import (
     Array,
     arange,
     as_labels,
+    cast,
     convert,
     copy,
     full,
@@ -27,12 +28,14 @@ from lib.pipeline.regions.connectivity import (
     fill_from_neighbors,
     find_components,
     find_fragments,
+    find_runs,
     label_of_regions,
     look_up,
     number_by_first,
     order_by_first,
 )
 from lib.pipeline.regions.constraints import find_parts, split_regions
+from lib.pipeline.regions.neighborhoods import Neighborhoods
 from lib.runtime.device import is_discrete_gpu, to_device
 from lib.runtime.pipeline_settings import PipelineSettings
 
@@ -216,6 +219,17 @@ def sum_regions(labels: Array, values: Array | None, n_regions: int) -> Array:
     idx = as_labels(labels).ravel() - OUTSIDE
     values = None if values is None else values.reshape(len(idx), *values.shape[labels.ndim :])
     return sum_at(idx, values, n_regions + 1)[1:]
+
+
+def sum_moments(region: Array, grid: Neighborhoods, n_regions: int) -> Array:
+    """Return the area of each region and the sums of its row and column coordinates, (n_regions, 3).
+
+    `region` is a result of `grid.pad`, so rows and columns count from 1.
+    """
+    xp, starts = namespace(region), find_runs(region)  # The last run lies in the margin.
+    n_pixels, (row, col) = cast(xp.diff(starts), "float64"), grid.locate(starts[:-1])
+    values = xp.stack([n_pixels, n_pixels * row, n_pixels * (col + (n_pixels - 1) / 2)]).T
+    return sum_at(region.take(starts[:-1]) - OUTSIDE, values, n_regions + 1)[1:]
 
 
 def rebuild_graph(
