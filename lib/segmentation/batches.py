@@ -24,8 +24,8 @@ from lib.superpixels import Superpixels
 
 _CHUNK_PIXELS = 2**19  # of the images that run at once on arrays; more would be no faster
 
-# The graph stages launch thousands of operations, whatever the size of a batch. Tensors therefore pay only
-# from this many pixels on, counted after downsampling.
+# The graph stages launch thousands of operations, whatever the size of a batch. A batch therefore needs
+# this many pixels after downsampling to stay on its GPU. The number is an estimate, not a measurement.
 _MIN_DEVICE_PIXELS = 10**6
 # These limits, before and after downsampling, keep each tensor below the 2 ** 31 entries that kernels allow.
 _MAX_IMAGE_PIXELS, _MAX_DOWNSAMPLED_PIXELS = 2**28, 2**24
@@ -37,10 +37,8 @@ _IMAGE_BYTES, _DOWNSAMPLED_BYTES, _HEAD_BYTES = 100, 800, 2000
 
 def count_on_device(stages: Stages, n_images: int, shape: tuple[int, ...], request: Request) -> int:
     """Return how many plain images (H, W) of a batch run at once as tensors; 0 if the batch needs arrays."""
-    device, needs_arrays = (
-        stages.encoder.device,
-        stages.merge_cost is not None or request.with_soft_assignment,
-    )
+    device = stages.encoder.device
+    needs_arrays = stages.merge_cost is not None or request.with_soft_assignment
     if needs_arrays or n_images == 1 or not (is_discrete_gpu(device) and stages.encoder.takes_batches):
         return 0
     plan = stages.planner(Picture(np.empty((*shape, 0))), request)
@@ -57,16 +55,16 @@ def segment_chunks(
 ) -> Iterator[list[Any]]:
     """Yield the results of `segment_pictures` for each chunk.
 
-    A chunk is halved if memory runs out. After an InputError, that finds the image which the error names.
+    A chunk is halved if memory runs out. It is also halved after an InputError, until the image at fault is
+    alone, and can be named.
     """
     n_images, _, *shape = batch["image"].shape
     is_plain = batch.keys() <= {"image", "extra", "flow", "neighbors"}
     n_on_device = count_on_device(stages, n_images, tuple(shape), request) if is_plain else 0
     start, size = 0, n_on_device or max(1, _CHUNK_PIXELS // max(1, math.prod(shape)))
     while start < n_images:
-        size = math.ceil(
-            (n_images - start) / math.ceil((n_images - start) / size)
-        )  # for chunks of equal size
+        n_chunks = math.ceil((n_images - start) / size)
+        size = math.ceil((n_images - start) / n_chunks)  # Equal chunks leave no small one at the end.
         try:
             chunk = select_images(batch, slice(start, start + size))
             results = _segment_chunk(stages, chunk, request, value_range, n_on_device > 0, only_labels)
@@ -119,9 +117,8 @@ def segment_pictures(
     for members in group_pictures(pictures):
         group = [pictures[idx] for idx in members]
         if stages.encoder.takes_batches and group[0].is_plain and (on_device or len(group) > 1):
-            plan, parts = stages.describe(
-                stack_pictures(group, stages.encoder.device if on_device else None), request
-            )
+            batch = stack_pictures(group, stages.encoder.device if on_device else None)
+            plan, parts = stages.describe(batch, request)
             for indices, described in parts:
                 found = _finish_batch(stages, stages.encoder(described, plan), only_labels)
                 results |= zip([members[idx] for idx in indices], found, strict=True)

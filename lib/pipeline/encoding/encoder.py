@@ -144,13 +144,12 @@ class Encoder:
             pixels = picture.array if picture.is_batch else picture.array[None].copy()
             resized = resize_for_head(pixels, plan.head_factor, self.device)
             head_input = HeadInput(resized, stride=plan.head_factor / plan.factor)
+        channels, descriptors = self._load_channels(image_rgb, small, plan), self._load(guidance.descriptors)
         inputs = self.model.make_inputs(
-            *(
-                self._load_channels(image_rgb, small, plan),
-                self.scales,
-                image_rgb,
-                self._load(guidance.descriptors),
-            ),
+            channels,
+            self.scales,
+            image_rgb,
+            descriptors,
             head_input=head_input,
             with_head=plan.with_head,
             with_detector=plan.runs_detector,
@@ -235,10 +234,8 @@ class Encoder:
         channels: Any = None
         with self.stopwatch.stage("conversion", on_device=True):
             for strip in split_for_conversion(small.shape):
-                image_lab, values = (
-                    rgb_to_lab(strip.read(image_rgb)),
-                    None if extra is None else strip.read(extra),
-                )
+                image_lab = rgb_to_lab(strip.read(image_rgb))
+                values = None if extra is None else strip.read(extra)
                 window = Window(strip.rows.start, strip.image_height)
                 part = model_input(
                     self.model, image_lab, plan.n_cells, self.scales, extra=values, window=window

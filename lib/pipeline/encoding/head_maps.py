@@ -26,15 +26,10 @@ def resize_for_head(images: Array, factor: int, device: torch.device) -> Tensor:
     height, width = (2 * math.ceil(length / factor) for length in images.shape[1:3])
     step = max(1, factor // 2)
     pixels = to_device(average_blocks(images, step), device).movedim(-1, 1)
-    dtype, pixels = (
-        pixels.dtype,
-        F.pad(pixels.float(), (0, 2, 0, 2), mode="replicate"),
-    )  # covers the rounded size
+    dtype, scale = pixels.dtype, 2 * step / factor
+    pixels = F.pad(pixels.float(), (0, 2, 0, 2), mode="replicate")  # The rounded size must not fall short.
     if factor % 2:
-        for scales in (
-            (1, 2 * step / factor),
-            (2 * step / factor, 1),
-        ):  # Only a CPU could resize uint8 itself.
+        for scales in ((1, scale), (scale, 1)):  # This rounds like the kernel for uint8, which CUDA lacks.
             pixels = F.interpolate(pixels, scale_factor=scales, mode="bilinear", antialias=True)
             pixels = pixels.add_(0.5).floor_() if dtype == torch.uint8 else pixels
         pixels = F.pad(pixels, (0, 1, 0, 1), mode="replicate")

@@ -59,10 +59,8 @@ class Doubling(NamedTuple):
         grid = Neighborhoods((*labels.shape[:-2], height, width), like=labels)
         doubled = repeat(repeat(labels, 2, 2 * n_cols, axis=-1), 2, 2 * n_rows, axis=-2)
         flat = grid.pad(doubled[..., :height, :width], OUTSIDE)
-        steps_in_rows, steps_in_columns = (
-            labels[..., 1:] != labels[..., :-1],
-            labels[..., 1:, :] != labels[..., :-1, :],
-        )
+        steps_in_rows = labels[..., 1:] != labels[..., :-1]
+        steps_in_columns = labels[..., 1:, :] != labels[..., :-1, :]
 
         # The four pixels of a cell take turns. Those of one turn are never adjacent, so they move at once.
         for dy, dx in ((-1, -1), (1, 1), (-1, 1), (1, -1)):  # from the center of a cell to the pixel

@@ -135,14 +135,14 @@ def stack_pictures(pictures: Sequence[Picture], device: torch.device | None = No
         filler = next((each for each in maps if each is not None), None)
         return None if filler is None else stack([filler if each is None else each for each in maps], device)
 
-    array, extra, flow = (
-        join([getattr(each, name) for each in pictures]) for name in ("array", "extra", "flow")
-    )
+    array = join([each.array for each in pictures])
     shown = [each.array if each.shown is None else each.shown for each in pictures]
     is_scaled = any(pixels is not each.array for pixels, each in zip(shown, pictures, strict=True))
     exists = np.array([[frame is not None for frame in each.neighbors] for each in pictures])
     return Picture(
-        *(array, extra, flow),
+        array,
+        extra=join([each.extra for each in pictures]),
+        flow=join([each.flow for each in pictures]),
         repetition=pictures[0].repetition,
         shown=join(shown) if is_scaled else None,
         neighbors=Neighbors(*map(join, zip(*(each.neighbors for each in pictures), strict=True))),
