@@ -80,7 +80,7 @@ def test_bad_options(argv, expected, base_weights, composite_weights, own_data, 
     small = tmp_path / "small"
     small.mkdir()
     Image.new("RGB", (30, 20)).save(small / "a.png")
-    np.save(small / "a.npy", np.zeros((20, 30), np.int32))
+    np.save(small / "a.npy", np.int32(np.indices((20, 30))[1] < 15))
     paths = {"base": base_weights, "composite": composite_weights, "own": own_data}
     paths |= {"tmp": tmp_path, "small": small, "fast": SHIPPED_WEIGHTS["fast"]}
     content, argv = base_weights.read_bytes(), ["--out={tmp}/tuned.pth", *argv]

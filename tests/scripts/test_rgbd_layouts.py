@@ -134,7 +134,7 @@ STACKS = {
 def test_depth_of_all_frames_in_one_file(name):
     STACKS[name](name)
     video = write_video("clip.mkv", 6 * [IMAGE])
-    frames = [save(f"frames/{idx + 8}.png", IMAGE) for idx in range(6)]
+    frames = [save(f"frames/{idx + 8:02}.png", IMAGE) for idx in range(6)]
     for extras, expected in (
         (find_frame_channels(video, 6, [name]), DEPTHS),
         (find_frame_channels(Path("frames"), 3, [name], every=2), DEPTHS[::2]),

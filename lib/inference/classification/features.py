@@ -133,7 +133,7 @@ class FeatureReader:
 
     def segment(self, picture: Picture) -> tuple[Superpixels, list[np.ndarray], np.ndarray]:
         """Return superpixels, the mean (S,) of each learned feature, and the boundary map (H, W)."""
-        regions, learned, boundaries, window = _segment_with_maps(self.segmenter, picture, self.spixel_size)
+        regions, learned, boundaries, window = segment_with_maps(self.segmenter, picture, self.spixel_size)
         labels = regions.labels if window is None else regions.labels[window]
         rows, cols = (np.arange(length, dtype=np.int32) // regions.reduced_by for length in labels.shape)
         pairs = labels.ravel() - OUTSIDE, (rows[:, None] * learned.shape[2] + cols).ravel()
@@ -167,7 +167,7 @@ def choose_bands(reader: ImageReader, file: Path) -> ImageReader:
     return reader._replace(bands=bands)
 
 
-def _segment_with_maps(
+def segment_with_maps(
     segmenter: Segmenter, picture: Picture, spixel_size: float
 ) -> tuple[Superpixels, np.ndarray, np.ndarray, WindowIndex | None]:
     """Return superpixels, the learned features (C, h, w), and the probability of a boundary (h, w).
