@@ -109,7 +109,7 @@ def test_each_half_resolution_model_keeps_floats_on_the_gpu(gpu, work, model):
 @pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
 def test_flow_as_extra_channels_stays_on_the_gpu(gpu, work):
-    images, motion = make_clip(2 * ["moving"], 40, 50)
+    images, motion = make_clip(2 * ["moving"], 61, 83)
     channels = torch.cat([each.flip(1) for each in motion["flow"]], dim=1)
     segmenter, inputs = load("fast_flow", device=gpu), (images.to(gpu), channels.to(gpu))
     work.clear()
