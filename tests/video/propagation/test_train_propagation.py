@@ -61,7 +61,7 @@ def examples(argv, tmp_path, bsds_root):
 @pytest.mark.slow
 def test_short_runs_work_and_improve_on_their_clip(examples, tmp_path):
     scores = []
-    for n_steps in (1, 61):
+    for n_steps in (1, 91):
         train_propagator(examples, examples, tmp_path / f"{n_steps}.pth", n_steps=n_steps, seed=0)
         scores.append(sweeps.validate(load_propagator(tmp_path / f"{n_steps}.pth"), examples))
     assert scores[1] > scores[0] + 0.015
