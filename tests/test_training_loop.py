@@ -85,7 +85,7 @@ def test_void_crops_do_not_stop_their_batch(model):
     assert empty.to_graph().edges.shape == (2, 0)
     assert tiny.labels[mask[1]].tolist() == [0, 1, 2, 3, 4]
     assert (tiny.labels[~mask[1]] == -1).all()
-    assert whole.n_measured == 9
+    np.testing.assert_array_equal(whole.labels, load(model)(IMAGES[2], 9, flow=inputs["flow"][2]).labels)
 
 
 @pytest.mark.slow

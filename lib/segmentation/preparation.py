@@ -82,7 +82,9 @@ def prepare_batch(
         pictures = dict(enumerate(accepted.split()))
 
     def prepare(inputs: dict[str, Any]) -> Picture:
-        return prepare_image(model, scales, value_range=value_range, may_be_empty=True, **inputs)
+        picture = prepare_image(model, scales, value_range=value_range, may_be_empty=True, **inputs)
+        # A crop without void pixels joins the plain images, and gets the labels that it has without a mask.
+        return replace(picture, mask=None) if picture.mask is not None and picture.mask.all() else picture
 
     if others := np.flatnonzero(np.logical_not(is_ordinary)).tolist():
         images = split_batch(select_images(batch, others) if any(is_ordinary) else batch)
