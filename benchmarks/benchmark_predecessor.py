@@ -1,14 +1,15 @@
 """Compare `fast_flow` with the flow model of vvarga90/ssn-pytorch-optflow on DAVIS 2016.
 
-Its checkpoint runs without region merging, as in that project. Both models get the same flow, which is not
-timed. In each frame, `fast_flow` gets as many superpixels as the other model has produced. The scales of that
-model are chosen one after the other on training videos, by the smallest difference in object IoU.
+Its checkpoint runs without region merging, as in that project. Both models get the flow of DIS, unless the
+other model gets stored flow. The flow is not timed. In each frame, `fast_flow` gets as many superpixels as
+the other model has produced. The scales of that model are chosen one after the other on training videos, by
+the smallest difference in object IoU.
 """
 
 import argparse
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,9 +54,10 @@ def compare(theirs: Segmenter, samples: Iterable[Sample], n_spixels: int) -> Ite
     ours = Segmenter.from_checkpoint("fast_flow")
     for sample in samples:
         row: Row = {"scene": sample.scene, "superpixels": n_spixels}
-        for name, segmenter in (("their", theirs), ("our", ours)):
+        their_flow = sample.flow if sample.stored_flow is None else sample.stored_flow
+        for name, segmenter, flow in (("their", theirs, their_flow), ("our", ours, sample.flow)):
             start = time.process_time()
-            result = segmenter(sample.image_rgb, row["superpixels"], flow=sample.flow)
+            result = segmenter(sample.image_rgb, row["superpixels"], flow=flow)
             row[f"{name} seconds"], row["superpixels"] = time.process_time() - start, result.n_measured
             (scores,) = score_label_maps([result.labels], sample.image_rgb, [sample.gt_labels], [METRIC])
             row[f"{name} IoU"] = scores.pairs[0][METRIC]
@@ -93,6 +95,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("weights", type=weight_file, metavar="FILE", help="load the other model from here")
     text = "read DAVIS 2016 from the folder that contains JPEGImages/ or DAVIS/"
     parser.add_argument("--davis_root", type=existing_dir, required=True, help=text)
+    text = "give the other model the flow in this folder, in any layout that ssn-superpixels --flow reads"
+    parser.add_argument("--flow", type=existing_dir, help=text)
     text = "compare the models near these numbers of superpixels"
     parser.add_argument("--nspix", type=positive_int, nargs="+", default=[50, 200], help=text)
     return parser
@@ -102,8 +106,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Print the chosen scales and the mean scores for each number of superpixels."""
     args = build_parser().parse_args(argv)
     root = args.davis_root
-    training = list(read_davis(root, REPO_ROOT / "trained_models/davis_train.txt", n_frames=1))
-    test = list(read_davis(root, find_davis(root) / "ImageSets/480p/val.txt"))
+    read = partial(read_davis, root, flow_folder=args.flow)
+    training = list(read(REPO_ROOT / "trained_models/davis_train.txt", n_frames=1))
+    test = list(read(find_davis(root) / "ImageSets/480p/val.txt"))
     for n_spixels in args.nspix:
         theirs, n_requested = tune(args.weights, training[::TUNING_STEP], n_spixels)
         scales, rows = theirs.scales, list(compare(theirs, test, n_requested))

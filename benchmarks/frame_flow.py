@@ -1,12 +1,14 @@
-"""Give the benchmarks the optical flow that `ssn-superpixels --flow` computes."""
+"""Give the benchmarks the optical flow that `ssn-superpixels --flow` computes or reads."""
 
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
 from lib.checkpoints.weights import load_model
+from lib.files.images import read_image_shape
 from lib.files.videos import video_of_images
 from lib.optflow.settings import FlowSettings, choose_flow_settings
+from lib.optflow.sources import flows_of_images
 from lib.optflow.window import FrameWindow
 from lib.pipeline.preprocessing.flow import FrameFlow
 
@@ -17,6 +19,12 @@ def estimate_frame_flow(
     """Return the flow and the neighbors of a frame for a model, optionally at a size (H, W)."""
     read = video_of_images(files[0].parent.name, files, frame_shape=shape).read_frame
     return FrameWindow(read, len(files), _load_settings(weights)).read(idx)
+
+
+def read_frame_flow(file: Path, folder: Path, weights: Path | str) -> FrameFlow:
+    """Return the stored flow and the neighbors of a frame, as with `--flow folder`."""
+    (flow,) = flows_of_images([file], _load_settings(weights)._replace(paths=[folder]))
+    return flow.read(read_image_shape(file))
 
 
 @cache

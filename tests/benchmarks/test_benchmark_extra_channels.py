@@ -4,7 +4,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from benchmarks import benchmark_extra_channels as benchmark, benchmark_predecessor, train_control
+from benchmarks import (
+    benchmark_extra_channels as benchmark,
+    benchmark_predecessor,
+    benchmark_stored_flow,
+    train_control,
+)
 from helpers import make_quadrants, translated_frames, write_frames
 from lib.checkpoints.weights import load_model, read_checkpoint, shipped_weights
 from lib.optflow.settings import choose_flow_settings
@@ -105,3 +110,23 @@ def test_the_predecessor_gets_its_best_scales_at_the_wanted_number(monkeypatch):
     monkeypatch.setattr(benchmark_predecessor, "compare", compare)
     tuned, n_requested = benchmark_predecessor.tune(shipped_weights("composite"), [], 50)
     assert (tuned.scales.pos_scale, tuned.scales.extra_scale, n_requested) == (10, 1.5, 25)
+
+
+def test_stored_flow_reaches_the_predecessor_and_the_comparison_with_dis(tmp_path):
+    is_object = np.hypot(*(np.indices((64, 96)) - 30)) < 17
+    frames, masks = (tmp_path / name / "480p/disk" for name in ("JPEGImages", "Annotations"))
+    for folder in (frames, masks, tmp_path / "flow/disk"):
+        folder.mkdir(parents=True)
+    for idx in range(3):  # The object is invisible, so only the stored flow reveals it.
+        Image.new("RGB", (96, 64), "gray").save(frames / f"{idx}.jpg")
+        Image.fromarray(is_object).save(masks / f"{idx}.png")
+        np.save(tmp_path / f"flow/disk/{idx}.npy", np.float32([4, 0]) * is_object[..., None])
+    (tmp_path / "split.txt").write_text("disk")
+    samples = list(
+        benchmark.read_davis(tmp_path, tmp_path / "split.txt", n_frames=1, flow_folder=tmp_path / "flow")
+    )
+
+    (row,) = benchmark_stored_flow.compare(Segmenter.from_checkpoint("fast"), samples, [6])
+    assert row["stored"] > 0.9 > 0.6 > row["DIS"]
+    (row,) = benchmark_predecessor.compare(Segmenter.from_checkpoint("fast"), samples, 6)
+    assert row["their IoU"] > 0.9 > 0.6 > row["our IoU"]
