@@ -144,7 +144,7 @@ def _arange(*limits, dtype=None, layout=None, device=None, pin_memory=None):
 
 def _pin_memory(tensor, device=None):
     calls["pin_memory"] += 1
-    return tensor.clone()
+    return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype).copy_(tensor)  # as on CUDA
 
 
 def _synchronize(device=None):

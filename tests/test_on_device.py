@@ -180,6 +180,13 @@ def test_the_flow_layer_describes_given_flow_on_the_gpu(gpu, work):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("any_size")
+def test_an_expanded_batch_reaches_the_gpu(gpu):
+    gray = make_clip(2 * ["still"], 40, 50)[0][:, :1]
+    assert_agree(load(device=gpu).labels(gray.expand(-1, 3, -1, -1), 9), load().labels(gray, 9))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("any_size")
 def test_the_gpu_rejects_a_normalized_batch_like_a_cpu(gpu):
     with pytest.raises(InputError, match=r"must have floats in \[0, 1\]"):
         load(device=gpu).labels(make_clip(2 * ["still"], 40, 50, gpu)[0] / 60 - 2, 9)

@@ -184,6 +184,8 @@ def to_device(values: np.ndarray | Tensor, device: torch.device | str) -> Tensor
     tensor = values if isinstance(values, Tensor) else torch.as_tensor(values, device="cpu")
     # `torch.compile` cannot trace `pin_memory`.
     if not torch.compiler.is_compiling() and is_discrete_gpu(device) and tensor.device.type == "cpu":
+        if 0 in tensor.stride():  # The result of `expand` cannot be pinned.
+            tensor = tensor.contiguous()
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device)
 
