@@ -17,9 +17,8 @@ import torch
 
 from lib.runtime.device import is_discrete_gpu
 
-type Mapper = Callable[
-    ..., Iterator[Any]
-]  # like `map`; with threads, it also takes `n_ahead` of `_map_ahead`
+# This works like `map`. With threads, it also takes `n_ahead` of `_map_ahead`.
+type Mapper = Callable[..., Iterator[Any]]
 
 _MAX_THREADS = 8  # They keep a GPU busy while the CPU reads, merges and writes.
 _MAX_PIXELS = 2**25  # in all images that are in progress, which limits the memory
