@@ -59,7 +59,8 @@ from glob import glob
 import numpy as np
 import torch
 from PIL import Image
-from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation, VideoGraph, superpixels
+from ssn_superpixels import Segmenter, SuperpixelLayer, Tracker, VideoAnnotation, VideoGraph
+from ssn_superpixels import batch_graph, pool, superpixels
 load = Segmenter.from_checkpoint
 read = lambda folder: (np.array(Image.open(file)) for file in sorted(glob(f"{folder}/*")))
 image = next(read("frames"))
@@ -79,6 +80,14 @@ def segment_frames(flow):
     for each, *around in zip(frames, [None, *frames], [*frames[1:], None]):
         flow(each, 200, neighbors=around)
 
+def build_graphs():
+    images, classes = (torch.tensor(np.stack([*read(name)])) for name in ("frames", "labels"))
+    images = images.movedim(-1, 1).float().div_(128).sub_(1)
+    labels = load().labels(images, 200, value_range=([-1] * 3, [1] * 3))
+    batch_graph(labels, 200)
+    pool(images[..., ::4, ::4], labels, 200)
+    pool(classes, labels, 200, reduce="majority", ignore_index=255)
+
 def click_ten_times(segmenter):
     selector = segmenter(image, 200).selector()
     for point in np.linspace(0.1, 0.9, 10)[:, None] * image.shape[:2]:
@@ -88,6 +97,7 @@ PROGRAMS = {
     "start": "load()",
     "image": "load()(image, 200)",
     "folder": "for each in read('frames'): superpixels(each, 200, model='fast')",
+    "batch of graphs": "build_graphs()",
     "RGB-D": "segment_with_depth('depth')",
     "outdoor depth": "segment_with_depth('outdoor')",
     "sparse depth": "segment_with_depth('sparse')",

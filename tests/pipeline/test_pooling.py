@@ -124,6 +124,17 @@ def test_one_compiled_graph_serves_many_sizes():
         torch.testing.assert_close(compiled(features, labels), smooth(features, labels))
 
 
+@pytest.mark.integration
+def test_classes_are_pooled_in_one_compiled_graph():
+    def smooth(classes, labels):
+        majority = pool(classes, labels, N_SPIXELS, reduce="majority", ignore_index=2)
+        return unpool(majority, labels, classes.shape[1:])
+
+    classes, labels = torch.randint(4, (2, 7, 9)), make_labels((20, 31))
+    compiled = torch.compile(smooth, backend="eager", fullgraph=True)
+    assert compiled(classes, labels).equal(smooth(classes, labels))
+
+
 @pytest.mark.parametrize(
     ("call", "message"),
     [

@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.pipeline.arrays import Array, order_by
+from lib.pipeline.arrays import Array, nonzero, order_by
 from lib.pipeline.regions.layouts import check_channels_first
 from lib.runtime.device import describe_argument, is_discrete_gpu, to_device
 from lib.runtime.errors import InputError
@@ -168,11 +168,20 @@ def _pool_classes(classes: Tensor, labels: Tensor, n_spixels: int, ignore_index:
         return _pool_classes(classes[None], labels, n_spixels, ignore_index)[0]
     batch, height, width = classes.shape
     labels = _match_labels(labels, classes, n_spixels, name="features")
-    spixel_idx, cell_idx, areas = _find_overlaps(labels, (height, width), parameter="features")
-    votes, default = classes.flatten()[cell_idx].long(), _NO_CLASS
+    if classes.shape != labels.shape:
+        rows, cols = _locate_cells(labels, (height, width), parameter="features")
+        classes = classes[:, rows[:, None], cols]
+
+    # Each run of pixels with the same superpixel and class casts one vote, so few values have to be sorted.
+    differs = (labels[..., 1:] != labels[..., :-1]) | (classes[..., 1:] != classes[..., :-1])
+    starts = nonzero(F.pad(differs, (1, 0), value=True))
+    lengths = F.pad(starts, (0, 1), value=labels.numel())[1:] - starts
+    image_idx = starts // (labels.shape[1] * labels.shape[2])
+    spixel_idx = (labels.flatten()[starts] * batch + image_idx).clamp(min=_IGNORED)
+    votes, default = classes.flatten()[starts].long(), _NO_CLASS
     if ignore_index is not None:
         spixel_idx, default = spixel_idx.masked_fill(votes == ignore_index, _IGNORED), ignore_index
-    majority = _vote(votes, spixel_idx, areas, n_spixels * batch, default=default)
+    majority = _vote(votes, spixel_idx, lengths, n_spixels * batch, default=default)
     return majority.view(n_spixels, batch).T.contiguous()
 
 
@@ -266,16 +275,9 @@ def _find_overlaps(labels: Tensor, size: tuple[int, int], *, parameter: str) -> 
     (B, h, w), and the number of shared pixels. Pixels with a negative label have `_IGNORED` as both indices,
     because the host would have to wait for a GPU to remove them.
     """
-    (batch, image_height, image_width), (height, width) = labels.shape, size
-    if not (0 < height <= image_height and 0 < width <= image_width):
-        raise InputError(
-            f"must have at most the height and width of the labels, ({image_height}, {image_width}), "
-            f"got ({height}, {width})",
-            parameter=parameter,
-        )
+    batch, (height, width) = len(labels), size
     n_cells = height * width
-    rows = _nearest_cells(height, image_height, labels.device)
-    cols = _nearest_cells(width, image_width, labels.device)
+    rows, cols = _locate_cells(labels, size, parameter=parameter)
     images = torch.arange(batch, device=labels.device)[:, None, None]
     keys = labels * (batch * n_cells)  # the flat index in (N, B, h, w), negative for ignored pixels
     keys += images * n_cells + rows[:, None] * width
@@ -289,6 +291,19 @@ def _find_overlaps(labels: Tensor, size: tuple[int, int], *, parameter: str) -> 
         pair_keys, pair_idx = torch.unique(run_keys, return_inverse=True)
         areas = torch.zeros_like(pair_keys).index_add(0, pair_idx, run_lengths)
     return pair_keys // n_cells, (pair_keys % (batch * n_cells)).masked_fill(pair_keys < 0, _IGNORED), areas
+
+
+def _locate_cells(labels: Tensor, size: tuple[int, int], *, parameter: str) -> tuple[Tensor, Tensor]:
+    """Return the row of a grid (h, w) for each row of the labels, and its column for each column."""
+    (_, image_height, image_width), (height, width) = labels.shape, size
+    if not (0 < height <= image_height and 0 < width <= image_width):
+        raise InputError(
+            f"must have at most the height and width of the labels, ({image_height}, {image_width}), "
+            f"got ({height}, {width})",
+            parameter=parameter,
+        )
+    device = labels.device
+    return _nearest_cells(height, image_height, device), _nearest_cells(width, image_width, device)
 
 
 def _nearest_cells(n_cells: int, n_pixels: int, device: torch.device) -> Tensor:
@@ -327,7 +342,9 @@ def _vote(classes: Tensor, target_idx: Tensor, weights: Tensor, n_targets: int, 
     """
     order = order_by(target_idx, classes)  # Unlike `unique`, sorting lets the host continue without a wait.
     classes, targets = classes[order], target_idx[order] - _IGNORED
-    pair_idx = ((classes != classes.roll(1)) | (targets != targets.roll(1))).cumsum(0)
+    # `torch.compile` cannot trace `roll` if the length depends on the data.
+    previous = torch.arange(order.shape[0], device=order.device) - 1
+    pair_idx = ((classes != classes[previous]) | (targets != targets[previous])).cumsum(0)
     totals = weights.new_zeros(pair_idx.shape[0] + 1).index_add(0, pair_idx, weights[order])[pair_idx]
     largest = totals.new_zeros(n_targets + 1).scatter_reduce(0, targets, totals, "amax")
     targets = targets.masked_fill(totals < largest[targets], 0)
