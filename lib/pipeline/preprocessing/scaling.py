@@ -150,8 +150,11 @@ def _choose_curve(image: RawImage, contrast: Contrast) -> _Curve:
     faint = contrast.faint_high - contrast.faint_low
     exceeds_8_bits = span > 255 * contrast.rounding  # Otherwise, the image is treated like its 8-bit copy.
     if exceeds_8_bits and _MIN_HIDING_RATIO * faint < min(extent, span):
-        margin = _MIN_KNEE_MARGIN * faint
-        return _Curve(contrast.faint_low, contrast.faint_high, _TAIL_WIDTH * margin, slope=faint / span)
+        # The area gets as many levels as the faint edges. Up to half of their range lies outside the scene.
+        inside = min(contrast.faint_high, contrast.scene_high) - max(contrast.faint_low, contrast.scene_low)
+        used = max(inside, faint / 2)
+        margin = _MIN_KNEE_MARGIN * used
+        return _Curve(contrast.faint_low, contrast.faint_high, _TAIL_WIDTH * margin, slope=used / span)
     if extent >= span:
         return _LINEAR
     margin = extent * max((_KNEE_RATIO * extent / span) ** 3, _MIN_KNEE_MARGIN)

@@ -395,6 +395,23 @@ def test_beads_do_not_hide_dark_cells(n_beads, value, sigma):
         assert abs(contrast_of(to_uint8(scale(stored)))) > 100
 
 
+@pytest.mark.parametrize("is_clipped", [False, True])
+@pytest.mark.parametrize("n_beads", [12, 25, 50])
+def test_beads_that_outnumber_the_cells_do_not_hide_them(n_beads, is_clipped):
+    cells = np.hypot(ROWS - 96, COLS % 96 - 48) < 8
+    image = draw_beads(0, 0, cells)
+    image = np.maximum(image, 210) - 210 if is_clipped else image
+    for row, col in np.random.default_rng(0).integers(0, 192, (n_beads, 2)):
+        image[np.hypot(ROWS - row, COLS - col) < 4] = 30_000 + row
+    assert contrast_of(scale(image), cells) > 65
+
+
+def test_faint_debris_does_not_take_the_contrast_from_sparse_cells():
+    debris = np.hypot(ROWS - 10, COLS - 10) < 4
+    image = draw_beads(0, 0, debris) + np.uint16(20_000 * (np.hypot(ROWS - 96, COLS % 96 - 48) < 8))
+    assert np.corrcoef(scale(image)[..., 0].ravel(), image.ravel())[0, 1] > 0.999
+
+
 def draw_lamp(fraction, value, cells=CELLS, *, seed=0):
     """Return faint cells in 16 bits next to a bright area with shot noise, and that area."""
     lamp = np.greater(COLS, 192 * (1 - fraction))
