@@ -154,14 +154,14 @@ def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
     return pixels
 
 
-def lie_as_stored(images: Iterable[Path], read: Callable[[Path], np.ndarray]) -> bool:
-    """Return True if what a source holds for its first sideways image, (H, W, ...), lies across that."""
+def lie_as_stored(images: Iterable[Path], read: Callable[[Path], np.ndarray]) -> bool | None:
+    """Return whether the map (H, W, ...) of the first sideways image lies across it; None without one."""
     for image in images:
         with suppress(InputError):  # The error is reported when the image is used.
             (height, width), orientation = read_header(image)
             if orientation in (5, 6, 7, 8) and height != width:
                 return _lies_across(read(image), height, width)
-    return False
+    return None
 
 
 def _lies_across(pixels: np.ndarray, stored_height: int, stored_width: int) -> bool:

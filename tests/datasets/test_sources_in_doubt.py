@@ -53,6 +53,19 @@ def test_padded_numbers_are_paired_by_position(images, files):
     assert [each.read(MASK.shape).min() for each in extras] == list(range(12))
 
 
+@pytest.mark.parametrize("stored", [("ant", "cat"), ("bee", "dog")])
+def test_each_folder_of_masks_follows_its_own_sideways_image(stored):
+    expected = []
+    for name, orientation in {"ant": 3, "bee": 3, "cat": 6, "dog": 6}.items():
+        image = save(f"data/images/{name}.jpg", np.dstack([200 * MASK, MASK, MASK]), orientation)
+        expected.append(np.asarray(ImageOps.exif_transpose(Image.open(image)))[..., 0] > 100)
+        folder, mask = ("stored", MASK) if name in stored else ("displayed", np.uint8(expected[-1]))
+        save(f"data/{folder}/{name}.png", mask)
+    dataset = FolderDataset(Path("data"), label_sources=["data/stored", "data/displayed"])
+    for image, mask in zip(dataset, expected, strict=True):
+        np.testing.assert_array_equal(image.annotations[0], mask)
+
+
 @pytest.mark.parametrize("form", ["stored", "displayed", "with EXIF"])
 def test_all_files_of_a_source_follow_its_sideways_image(form):
     images, expected = [], []

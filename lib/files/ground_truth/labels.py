@@ -94,17 +94,27 @@ def find_labels(
 
 
 def orient_alike(found: Labelled) -> Labelled:
-    """Return the labels of images, with all label maps `AsStored` if those of a sideways image are."""
-    maps = {image: own[0].file for image, own in found.items() if own and isinstance(own[0], LabelMapFile)}
-    if not lie_as_stored(maps, lambda image: read_label_map(maps[image], is_named=True)):
-        return found
-    return {
-        image: [
-            replace(each, file=AsStored(each.file)) if isinstance(each, LabelMapFile) else each
-            for each in own
-        ]
-        for image, own in found.items()
-    }
+    """Return the labels of images, with the label maps of a folder `AsStored` if that of a sideways image is.
+
+    A folder without a sideways image follows the other folders, if they agree.
+    """
+    folders: dict[Path, dict[Path, Path]] = {}  # the label map of each image
+    for image, own in found.items():
+        for file in (each.file for each in own if isinstance(each, LabelMapFile)):
+            folders.setdefault(file.parent, {})[image] = file
+
+    def judge(maps: dict[Path, Path]) -> bool | None:
+        return lie_as_stored(maps, lambda image: read_label_map(maps[image], is_named=True))
+
+    verdicts = {folder: verdict for folder, maps in folders.items() if (verdict := judge(maps)) is not None}
+    is_usual = set(verdicts.values()) == {True}
+
+    def orient(label: Label) -> Label:
+        if isinstance(label, LabelMapFile) and verdicts.get(label.file.parent, is_usual):
+            return replace(label, file=AsStored(label.file))
+        return label
+
+    return {image: list(map(orient, own)) for image, own in found.items()}
 
 
 def find_keyframe_labels(
