@@ -77,7 +77,7 @@ def find_origins(forward: np.ndarray, backward: np.ndarray, step: int = 1) -> np
 
 def is_consistent(forward: np.ndarray, backward: np.ndarray) -> bool:
     """Return True if enough pixels pass the forward-backward consistency check; see `find_origins`."""
-    step = sparse_step(forward)
+    step = sparse_step(forward.shape)
     with np.errstate(invalid="ignore"):  # Unknown vectors fail the check.
         origins = find_origins(forward, backward, step)
     return bool(np.mean(origins != NO_PIXEL) >= MIN_CONSISTENT)
@@ -178,13 +178,13 @@ def is_still(flow: np.ndarray) -> bool:
 
 
 def _top_speed(flow: np.ndarray) -> float:
-    step = max(_STEP, sparse_step(flow))
+    step = max(_STEP, sparse_step(flow.shape))
     return float(np.percentile(np.abs(flow[::step, ::step]).max(axis=2), 99))
 
 
-def sparse_step(flow: np.ndarray) -> int:
-    """Return the step between the rows and columns that a check on every frame samples."""
-    return max(1, round((flow.shape[0] * flow.shape[1] / _N_SAMPLES) ** 0.5))
+def sparse_step(shape: tuple[int, ...]) -> int:
+    """Return the step between the rows and columns that a check on every frame (H, W, ...) samples."""
+    return max(1, round((shape[0] * shape[1] / _N_SAMPLES) ** 0.5))
 
 
 def _sample_at_targets(values: np.ndarray, flow: np.ndarray, step: int) -> tuple[np.ndarray, np.ndarray]:

@@ -60,7 +60,7 @@ def is_shot_change(
 
 def choose_step(shape: tuple[int, int]) -> int:
     """Return the factor by which frames (H, W) are downsampled to thumbnails."""
-    return max(_MIN_STEP, sparse_step(np.empty((*shape, 0))))
+    return max(_MIN_STEP, sparse_step(shape))
 
 
 def differ_in_shot(previous: Tensor, current: Tensor, backward: Tensor) -> Tensor:
