@@ -89,7 +89,7 @@ def _takes_over(new: VideoObject, old: VideoObject) -> bool:
     frames = [(ours, theirs) for ours, theirs in zip(new.layer, old.layer, strict=True) if theirs.area]
     if not new.is_manual or any(all(each.table[0].max() >= USER_SET for each in pair) for pair in frames):
         return False
-    n_covered = sum(_covers(ours.decode() > 0, theirs, _TAKEOVER) for ours, theirs in frames if ours.area)
+    n_covered = sum(ours.count_shared(theirs) > _TAKEOVER * theirs.area for ours, theirs in frames)
     return 2 * n_covered > len(frames) or any(_takes_over(new, part) for part in old.parts)
 
 
@@ -215,8 +215,8 @@ def _keep_nearer(frames: list[int], start: int, opposite: int) -> list[int]:
     return [idx for idx in frames if abs(idx - start) <= abs(idx - opposite)]
 
 
-def _covers(mask: np.ndarray, part: Runs, fraction: float = 1 / 2) -> bool:
-    return bool(mask.take(part.find_positive()[0]).sum() > fraction * part.area)
+def _covers(mask: np.ndarray, part: Runs) -> bool:
+    return bool(2 * mask.take(part.find_positive()[0]).sum() > part.area)
 
 
 def _is_near(part: Runs, ranks: Runs, distance: int) -> bool:

@@ -42,6 +42,12 @@ class Runs(NamedTuple):
         table = np.array([selected[starts], np.add.reduceat(lengths, starts)], np.int32)
         return self._replace(data=table.tobytes())
 
+    def count_shared(self, other: Self) -> int:
+        """Return the number of pixels that are positive in both maps, without decoding them."""
+        (values, lengths), (other_values, other_lengths) = np.pad(self.table, ((0, 0), (1, 0))), other.table
+        n_until_ends = np.interp(other_lengths.cumsum(), lengths.cumsum(), np.cumsum(lengths * (values > 0)))
+        return round(np.diff(n_until_ends, prepend=0)[other_values > 0].sum())
+
     def find_positive(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the flat indices and the values of the positive pixels, without decoding the others."""
         values, lengths = self.table

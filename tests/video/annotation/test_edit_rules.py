@@ -257,3 +257,9 @@ def test_an_object_that_is_replaced_in_its_own_keyframe_is_gone(empty, caplog):
     empty.add_mask(0, TRUTH[0] == 1, 2)
     empty.propagate()
     assert (empty.objects, caplog.messages) == ([2], [])
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (5, 9), (40, 31)])
+def test_runs_count_their_shared_pixels(shape):
+    for first, second in np.random.default_rng(0).integers(-1, 3, (10, 2, *shape)):
+        assert Runs.encode(first).count_shared(Runs.encode(second)) == np.sum((first > 0) & (second > 0))
