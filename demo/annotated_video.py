@@ -5,7 +5,6 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable
-from functools import reduce
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -159,7 +158,7 @@ class AnnotatedVideo:
         with collect_warnings() as warnings:
             state = propagate_edits(state, self._load_model(weights, device), progress)
             stored = choose_format(state.highest_label)._replace(colors=mask_palette(np.arange(255)))
-            write_state(state, MaskFolder(folder, self._video), stored, {}, progress)
+            write_state(state.remove_empty(), MaskFolder(folder, self._video), stored, {}, progress)
         with self._lock:
             self._seen |= _take_later(self._states, marks)
             self._states[clicks] = state
@@ -186,7 +185,7 @@ class AnnotatedVideo:
                 state = read_state(folder, self._video)
             except InputError as error:
                 raise InputError(str(error).replace(str(folder), archive.name)) from error
-        state = reduce(State.remove, state.objects.keys() - state.shown_objects, state)
+        state = state.remove_empty()
         if not state.objects or max(state.objects) > MAX_MASK_OBJECTS:
             raise InputError(f"{archive.name} must hold objects with labels from 1 to {MAX_MASK_OBJECTS}.")
         click = Click(0, 0, CUT_OUT, "", View(0, 0, *self.shape), settings, found=FoundObjects(loaded=state))

@@ -272,6 +272,14 @@ def test_an_object_without_pixels_leaves_the_list(propagated):
         assert visitor.list_objects(each) == names
 
 
+def test_an_erased_object_leaves_no_keyframe_in_the_download(propagated, tmp_path):
+    video, marks, _ = propagated
+    erased = click(video, marks, 4, 2, is_negative=True)
+    masks = propagate(video, erased)
+    assert [file.name for file in video.find_result(erased).folder.glob("keyframes/*.png")] == ["00000.png"]
+    np.testing.assert_array_equal(run_command(video, erased, tmp_path), masks)
+
+
 def test_a_negative_click_removes_only_the_wrong_part_of_a_mask(propagated):
     video, *_ = propagated
     y, x = np.argwhere(TRUTH[2] == 2).mean(axis=0).astype(int).tolist()

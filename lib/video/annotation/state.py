@@ -221,6 +221,13 @@ class State:
         """Return the state without an object and its edits."""
         return self._replace_objects({key: each for key, each in self.objects.items() if key != label})
 
+    def remove_empty(self) -> Self:
+        """Return the state without the objects that have no pixels."""
+        state = self
+        for label in self.objects.keys() - self.shown_objects:
+            state = state.remove(label)
+        return state
+
     def merge(self, label: int, into: int) -> Self:
         """Return the state in which two objects are the parts of one."""
         parts = self.objects[into], self.objects[label]
