@@ -412,6 +412,12 @@ def test_faint_debris_does_not_take_the_contrast_from_sparse_cells():
     assert np.corrcoef(scale(image)[..., 0].ravel(), image.ravel())[0, 1] > 0.999
 
 
+def test_faint_steps_in_a_window_do_not_take_the_contrast_from_a_room():
+    room = 20_000 * (ROWS // 12 % 2 == COLS // 12 % 2) + ROWS
+    image = np.uint16(np.where(COLS > 160, 64_000 + 150 * (ROWS > 96), room))
+    assert np.corrcoef(scale(image)[..., 0].ravel(), image.ravel())[0, 1] > 0.999
+
+
 def draw_lamp(fraction, value, cells=CELLS, *, seed=0):
     """Return faint cells in 16 bits next to a bright area with shot noise, and that area."""
     lamp = np.greater(COLS, 192 * (1 - fraction))
