@@ -11,6 +11,7 @@ from skimage.measure import label
 from lib.datasets.base import FileDataset, check_image
 from lib.datasets.folder import FolderDataset
 from lib.datasets.scribbles import Verdict, judge_annotation
+from lib.files.ground_truth.meaning import UNUSED_LABEL
 from lib.files.images import is_image, read_image_shape
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
@@ -19,7 +20,6 @@ from lib.runtime.signals import stop_flag
 logger = logging.getLogger(__name__)
 
 _N_SURVEYED = 12  # images of each dataset
-_UNUSED_LABEL = -1  # As `ignore_label`, it states that the masks are complete.
 
 # Objects are resolved if the image has this many superpixels for each of them, and if a superpixel is on
 # average at most this many times as large as a typical object. Region merging spends few superpixels on
@@ -71,7 +71,7 @@ def check_scribbles(*datasets: FolderDataset, tolerated: Verdict = Verdict.DOUBT
     Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries. If the
     two cannot be told apart, and that verdict is `tolerated`, a warning is logged.
     """
-    if any(each.ignore_label in (0, _UNUSED_LABEL) or each.background is not None for each in datasets):
+    if any(each.ignore_label in (0, UNUSED_LABEL) or each.background is not None for each in datasets):
         return
     judged = []  # the verdict, the name and the background of the images with objects
     for dataset in datasets:
@@ -95,9 +95,10 @@ def check_scribbles(*datasets: FolderDataset, tolerated: Verdict = Verdict.DOUBT
     text = (
         f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
         f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
-        f"{unlabeled}; if the masks are complete, give it the unused label {_UNUSED_LABEL}"
+        f"{unlabeled}; if the masks are complete, give it the unused label {UNUSED_LABEL}"
     )
     if datasets[0].ignore_label is not None:
+        text += f" and store their void pixels as {UNUSED_LABEL} in TIFF or NPY files"
         text += f", or in training and evaluation add `background` {unlabeled}"
     if verdict > tolerated:
         raise InputError(text)

@@ -66,6 +66,7 @@ def test_a_coarse_road_is_not_a_sample_polygon(tmp_path, caplog, columns, is_dou
     write_dataset(tmp_path, np.random.default_rng(0).integers(0, 256, (100, 100, 3)), labels)
     check_scribbles(FolderDataset(tmp_path, ignore_label=-1))
     assert "sample polygons" not in caplog.text
+    assert "no effect" not in caplog.text
     check_scribbles(FolderDataset(tmp_path))
     assert caplog.text.count("sample polygons") == is_doubtful
 
@@ -76,6 +77,19 @@ def test_large_textured_samples_stop_the_classifier(tmp_path, capsys, monkeypatc
         write_dataset(tmp_path, np.random.default_rng(0).integers(0, 256, (100, 100, 3)), labels)
     )
     assert "--ignore_label 0" in fails_with(classify_superpixels.main, ["images", "--data_root=."], capsys)
+
+
+def test_complete_masks_with_a_void_label_have_a_way_into_the_classifier(tmp_path, capsys, monkeypatch):
+    labels = np.pad(np.ones((30, 40), np.int16), ((35, 35), (30, 30)))
+    labels[:9] = -1
+    image = np.random.default_rng(0).integers(0, 256, (100, 100, 3))
+    monkeypatch.chdir(write_dataset(tmp_path, image, labels % 256))
+    argv = ["images", "--data_root=."]
+    assert "void pixels as -1" in fails_with(classify_superpixels.main, [*argv, "--ignore_label=255"], capsys)
+    (tmp_path / "masks/a.png").unlink()
+    np.save("masks/a.npy", labels)
+    classify_superpixels.main([*argv, "--ignore_label=-1"])
+    assert np.all(FolderDataset(tmp_path, ignore_label=-1)[0].annotations[0][:9] == -1)
 
 
 @pytest.fixture

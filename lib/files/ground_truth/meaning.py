@@ -52,6 +52,7 @@ Label = LabelMapFile | DrawnImage | VectorFile
 Labelled = dict[Path, list[Label]]  # This maps each image to its labels.
 
 NO_FIELD = "none"  # As `class_field`, it gives all shapes one class.
+UNUSED_LABEL = -1  # As `ignore_label`, it states that the masks are complete.
 
 _N_SAMPLED = 12  # images whose files show the void and the frames of a dataset, so that it opens quickly
 _N_SEARCHED = 200  # images in which `ignore_label` is searched before a warning
@@ -150,7 +151,7 @@ def decide(
     for image in sampled:
         with suppress(InputError):  # The error is reported when the image is used.
             notes += _examine(decision, labels[image][0], image)
-    if ignore_label is not None and not read_image:
+    if ignore_label not in (None, UNUSED_LABEL) and not read_image:
         _warn_unless_ignored(decision, labels)
     if read_image:
         notes += _identify_classes(decision, labels, root, label_maps, read_image)
