@@ -44,6 +44,7 @@ def build_parser() -> argparse.ArgumentParser:
     text = "read DAVIS 2016 from the folder that contains JPEGImages/ or DAVIS/"
     parser.add_argument("--davis_root", type=existing_dir, required=True, help=text)
     parser.add_argument("--weights", type=weight_file, default="fast_flow", help="evaluate this model")
+    parser.add_argument("--reduce", type=positive_int, help="downsample the frames by this factor")
     text = "evaluate at these numbers of superpixels"
     parser.add_argument("--nspix", type=positive_int, nargs="+", default=[10, 50, 200], help=text)
     return parser
@@ -54,7 +55,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     args = build_parser().parse_args(argv)
     split = find_davis(args.davis_root) / "ImageSets/480p/val.txt"
     samples = read_davis(args.davis_root, split, args.weights, flow_folder=args.flow)
-    rows = list(compare(Segmenter.from_checkpoint(args.weights), samples, args.nspix))
+    segmenter = Segmenter.from_checkpoint(args.weights, reduce=args.reduce)
+    rows = list(compare(segmenter, samples, args.nspix))
     print("| superpixels | DIS | stored flow | gain |")
     print("|" + " ---: |" * 4)
     for (n_spixels,), of_count in group(rows, ["superpixels"]).items():
