@@ -21,10 +21,10 @@ def estimate_frame_flow(
     return FrameWindow(read, len(files), _load_settings(weights)).read(idx)
 
 
-def read_frame_flow(file: Path, folder: Path, weights: Path | str) -> FrameFlow:
-    """Return the stored flow and the neighbors of a frame, as with `--flow folder`."""
-    (flow,) = flows_of_images([file], _load_settings(weights)._replace(paths=[folder]))
-    return flow.read(read_image_shape(file))
+def read_stored_flow(files: Sequence[Path], folder: Path, weights: Path | str) -> dict[Path, FrameFlow]:
+    """Return the stored flow and the neighbors of some frames, as with `--flow folder`."""
+    flows = flows_of_images(files, _load_settings(weights)._replace(paths=[folder]))
+    return {file: flow.read(read_image_shape(file)) for file, flow in zip(files, flows, strict=True)}
 
 
 @cache
