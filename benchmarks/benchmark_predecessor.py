@@ -25,7 +25,7 @@ from lib.runtime.memory import keep_freed_memory
 from ssn_superpixels import Segmenter
 
 EXAMPLES = ("%(prog)s best_composite_model.pth --davis_root DAVIS2016",)
-FLOW_SCALES, POS_SCALES = (0.15, 0.5, 1.5, 5, 15), (2.5, 5, 10, 20)
+FLOW_SCALES, POS_SCALES = (0.15, 0.5, 1.5, 5, 15, 50), (2.5, 5, 10, 20)
 FIRST_POS_SCALE = 5  # The search starts from the default of its training script.
 N_CORRECTIONS = 2  # of the requested number of superpixels
 TUNING_STEP = 2  # The middle frame of every second training video chooses the scales.
