@@ -194,6 +194,11 @@ def test_majority_equals_a_loop(stride):
     assert pool(classes[1], labels[1], 7, reduce="majority").tolist() == expected[1]
 
 
+def test_the_majority_counts_pixels_and_not_runs():
+    classes = torch.tensor([[1, 2, 2, 2, 2, 1], [1, 2, 2, 2, 2, 1]])
+    assert pool(classes, torch.zeros_like(classes), reduce="majority").tolist() == [2]
+
+
 @pytest.mark.parametrize("batch", [1, 3])
 def test_predicted_classes_are_unpooled(batch):
     labels, classes = GRID.expand(batch, -1, -1), torch.arange(batch * 49).view(batch, 49) % 5
