@@ -138,9 +138,6 @@ def _example_files(tmp_path, bsds_root, base_weights, monkeypatch):
 )
 def test_examples_run(script, monkeypatch):
     module = importlib.import_module(script)
-    if script == "benchmarks.benchmark_gpu":
-        monkeypatch.setattr(module, "FRAME", (60, 92))
-        monkeypatch.setattr(module, "N_REPEATS", 1)
     if script in ("train_propagation", "train_clicks"):
         monkeypatch.setattr(
             propagation_clips, "SETTINGS", propagation_clips.ClipSettings(size=(96, 64), n_crowd=(6, 12))
