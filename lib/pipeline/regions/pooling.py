@@ -172,7 +172,7 @@ def _pool_classes(classes: Tensor, labels: Tensor, n_spixels: int, ignore_index:
         rows, cols = _locate_cells(labels, (height, width), parameter="features")
         classes = classes[:, rows[:, None], cols]
 
-    # Each run of pixels with the same superpixel and class casts one vote, so few values have to be sorted.
+    # A run of pixels with the same superpixel and class votes with its length, so few values are sorted.
     differs = (labels[..., 1:] != labels[..., :-1]) | (classes[..., 1:] != classes[..., :-1])
     starts = nonzero(F.pad(differs, (1, 0), value=True))
     lengths = F.pad(starts, (0, 1), value=labels.numel())[1:] - starts
