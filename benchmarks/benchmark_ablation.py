@@ -1,9 +1,10 @@
 """Measure what each part of the RGB pipeline contributes to the default model on BSDS500 val.
 
-Each variant removes one part at inference, without retraining. Boundary refinement needs the boundary map, so
-it is removed with the detector. Without region merging, the clustering runs at full resolution as in the
-paper, uses no boundary map, and gives only about the requested number of superpixels. Without learned
-features, the scales of the colors and of the position are tuned on 15 images of BSDS500 train.
+Each variant removes one part at inference, without retraining. Boundary refinement and placement need the
+boundary map, so they are removed with the detector. Without region merging, the clustering runs at full
+resolution as in the paper, uses no boundary map, and gives only about the requested number of superpixels.
+Without learned features, the scales of the colors and of the position are tuned on 15 images of BSDS500
+train.
 """
 
 from collections.abc import Mapping, Sequence
@@ -99,6 +100,7 @@ def load_variants(scales: Mapping[str, float]) -> dict[str, Segmenter]:
     no_boundaries = full.merging._replace(contour_weight={1: 0.0})
     return {
         "fast": full,
+        "without boundary placement": Segmenter.from_checkpoint(with_placement=False),
         "without boundary refinement": no_refinement,
         "without the boundary detector": Segmenter(full.model, full.scales, merging=no_boundaries),
         "without region merging": Segmenter(full.model, full.scales, fine_factor=1),

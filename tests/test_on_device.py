@@ -86,7 +86,7 @@ def test_a_large_batch_stays_within_its_budget(gpu, work, model, has_flow):
     labels = segmenter.labels(images, 200, **(motion if has_flow else {}))
     assert work["bytes"] < 0.01 * images.numel()
     assert 1000 < work["operations"] <= 10_000
-    assert 10 < work["waits"] <= 300
+    assert 10 < work["waits"] <= 320
     assert labels.amax(dim=(1, 2)).tolist() == 16 * [199]
 
 

@@ -155,7 +155,9 @@ def _finish_batch(stages: Stages, maps: PixelMaps, only_labels: bool) -> list[An
         found = [stages.finish(image) for image in maps.split()]
         return [each.labels for each in found] if only_labels else found
     with stages.encoder.stopwatch.stage("merging", on_device=True):
-        labels, hierarchy = build_hierarchy(maps, graph, plan.n_spixels)
+        labels, hierarchy = build_hierarchy(
+            maps, graph, plan.n_spixels, None, with_placement=stages.with_placement
+        )
     if only_labels:
         return list(labels)
     images = maps.split()

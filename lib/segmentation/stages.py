@@ -27,6 +27,7 @@ class Stages(NamedTuple):
     encoder: Encoder
     clustering: Callable[[Plan], Clustering]
     merge_cost: MergeCost | None
+    with_placement: bool
     heap_anchors: list[np.ndarray]  # belong to the segmenter, and keep memory for its next image
 
     def segment(self, picture: Picture, request: Request, given: Tensor | None = None) -> Superpixels:
@@ -78,7 +79,10 @@ class Stages(NamedTuple):
     def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> Superpixels:
         """Merge the fine regions of a single image."""
         with self.encoder.stopwatch.stage("merging"):
-            return to_superpixels(maps, *build_hierarchy(maps, graph, n_spixels, self.merge_cost))
+            labels, hierarchy = build_hierarchy(
+                maps, graph, n_spixels, self.merge_cost, with_placement=self.with_placement
+            )
+            return to_superpixels(maps, labels, hierarchy)
 
     def cluster(self, maps: PixelMaps, plan: Plan) -> Superpixels:
         """Return the clusters of a single image as superpixels without a hierarchy."""

@@ -21,7 +21,7 @@ def test_curves_show_every_method_at_its_measured_numbers(bsds_root, tmp_path):
 
 def test_every_ablation_changes_the_superpixels(bsds_root, capsys):
     rows = benchmark_ablation.main([f"--bsds_root={bsds_root}", "--nspix=12"])
-    assert len(np.unique([row["compactness"] for row in rows])) == 5
+    assert len(np.unique([row["compactness"] for row in rows])) == 5  # Small images skip the placement.
     assert "without the boundary detector" in capsys.readouterr().out
 
 

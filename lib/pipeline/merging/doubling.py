@@ -20,6 +20,7 @@ from lib.pipeline.arrays import (
     take,
     to_bits,
 )
+from lib.pipeline.merging.placement import Placement
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.neighborhoods import Neighborhoods
@@ -29,6 +30,7 @@ from lib.pipeline.regions.neighborhoods import Neighborhoods
 _COLOR_WEIGHT, _MAX_COLOR_GAIN, _FULL_BOUNDARY = 0.003, 4.0, 1 / 3
 # It gains up to 8 for an extra channel, which has its full weight from a step strength of 0.5 on.
 _MAX_EXTRA_GAIN, _FULL_STEP = 8.0, 0.5
+_MIN_STEP = 0.1  # A weaker step gains too little to move a straight boundary.
 _MAX_RATIO = 4.0  # It is 3 for a pure pixel in a cell that the step divides in half.
 
 _WITH_NEIGHBOR = {-1: slice(1, None), 1: slice(-1)}  # the rows or columns that have one in a direction
@@ -43,31 +45,44 @@ class Doubling(NamedTuple):
     contours: Array | None = None  # (h, w): boundary map; without it, the color always counts
     steps: Array | None = None  # (h, w, C): strength of the steps of each extra channel
 
-    def upsample(self, labels: Array) -> Array:
-        """Upsample label maps (..., h, w) to (..., H, W). Pixels that are `OUTSIDE` never move."""
-        coarse = self.small
-        labels = cast(labels, "int16" if labels.max() < 2**15 else "int32")  # Small labels are faster.
+    def upsample(self, labels: Array, placement: Placement | None = None) -> Array:
+        """Upsample label maps (..., h, w) to (..., H, W). Pixels that are `OUTSIDE` never move.
+
+        The `placement` of these labels follows the first doubling, which then has less to do.
+        """
+        coarse, dtype = self.small, "int16" if labels.max() < 2**15 else "int32"  # Small labels are faster.
         for level in range(self.factor.bit_length() - 1):
-            fine = self.picture.downsample(self.factor >> (level + 1))
-            labels = self._double(labels, coarse, fine, level)
+            fine, labels = self.picture.downsample(self.factor >> (level + 1)), cast(labels, dtype)
+            labels = self._double(labels, coarse, fine, level, only_corners=placement is not None)
+            if placement is not None:
+                labels, placement = placement.apply(as_labels(labels), fine.rgb), None
             coarse = fine
         return as_labels(labels)
 
-    def _double(self, labels: Array, coarse: Picture, fine: Picture, level: int) -> Array:
-        """Upsample the labels of `coarse`, which is 2 ** `level` times as large as `small`, to `fine`."""
+    def _double(
+        self, labels: Array, coarse: Picture, fine: Picture, level: int, *, only_corners: bool
+    ) -> Array:
+        """Upsample the labels of `coarse`, which is 2 ** `level` times as large as `small`, to `fine`.
+
+        With `only_corners`, straight boundaries move only at the steps of extra channels.
+        """
         xp, (height, width), (n_rows, n_cols) = namespace(labels), fine.shape, labels.shape[-2:]
         grid = Neighborhoods((*labels.shape[:-2], height, width), like=labels)
         doubled = repeat(repeat(labels, 2, 2 * n_cols, axis=-1), 2, 2 * n_rows, axis=-2)
         flat = grid.pad(doubled[..., :height, :width], OUTSIDE)
         steps_in_rows = labels[..., 1:] != labels[..., :-1]
         steps_in_columns = labels[..., 1:, :] != labels[..., :-1, :]
+        has_step = (self.steps > _MIN_STEP).any(-1) if only_corners and self.steps is not None else None
 
         # The four pixels of a cell take turns. Those of one turn are never adjacent, so they move at once.
         for dy, dx in ((-1, -1), (1, 1), (-1, 1), (1, -1)):  # from the center of a cell to the pixel
-            differs_sideways, is_candidate = full((2, *labels.shape), False, like=labels)
+            differs_sideways, differs_vertically = full((2, *labels.shape), False, like=labels)
             differs_sideways[..., _WITH_NEIGHBOR[dx]] = steps_in_rows
-            is_candidate[..., _WITH_NEIGHBOR[dy], :] = steps_in_columns
-            is_candidate |= differs_sideways
+            differs_vertically[..., _WITH_NEIGHBOR[dy], :] = steps_in_columns
+            is_boundary = differs_sideways | differs_vertically
+            is_candidate = differs_sideways & differs_vertically if only_corners else is_boundary
+            if has_step is not None:
+                is_candidate |= is_boundary & has_step
             # With an odd size, the last cell has one pixel.
             is_candidate[..., (height + (dy < 0)) // 2 :, :] = False
             is_candidate[..., (width + (dx < 0)) // 2 :] = False

@@ -1,7 +1,7 @@
 """Third stage of the pipeline: merge the fine regions into a hierarchy, and refine one of its levels."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
@@ -11,9 +11,10 @@ from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.doubling import Doubling
 from lib.pipeline.merging.merge_cost import MergeCost
 from lib.pipeline.merging.merge_tree import MergeTree, merge_graph, merge_regions
+from lib.pipeline.merging.placement import Placement
 from lib.pipeline.merging.refinement import settle_borders
 from lib.pipeline.merging.upsampling import upsample_labels
-from lib.pipeline.plan import Plan
+from lib.pipeline.plan import Area, Plan
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.masks import Quotas
 from lib.pipeline.regions.connectivity import (
@@ -47,6 +48,7 @@ class Hierarchy:
     _doubling: Doubling | None = None  # upsamples `_leaves`, if they are still downsampled
     _mask: np.ndarray | None = None
     _merge_cost: MergeCost | None = None
+    _doubled: Array | None = None  # (H, W): the superpixels of `_refined`, after `_doubling` and placement
 
     @property
     def n_clustered(self) -> int:
@@ -59,7 +61,9 @@ class Hierarchy:
         graph, leaves = self._graph, self._leaves
         if leaves is not None:
             if self._doubling is not None:
-                leaves = _upsample_nested(self._doubling, leaves, self._refined, self._mask)
+                leaves = self._doubling.upsample(leaves)
+                if self._refined is not None:
+                    _nest_regions(leaves, self._refined, self._doubled)
                 graph = graph._replace(thin_width=self._factor * graph.thin_width)
             if self._mask is not None:
                 leaves = np.where(self._mask, leaves, np.int32(OUTSIDE))
@@ -87,15 +91,16 @@ class Hierarchy:
 
     def split(self, images: Sequence[PixelMaps]) -> Iterator[Hierarchy]:
         """Yield the hierarchy of each image of a batch, as arrays. `images` result from `PixelMaps.split`."""
-        refined, leaves = (
-            None if each is None else as_array(cast(each, "int32")) for each in (self._refined, self._leaves)
+        refined, leaves, doubled = (
+            None if each is None else as_array(cast(each, "int32"))
+            for each in (self._refined, self._leaves, self._doubled)
         )
         assert refined is not None
         for idx, (regions, graph) in enumerate(self._graph.split()):
+            first = refined[regions.start]
             own_leaves = None if leaves is None else leaves[idx] - regions.start
-            yield _prepare_upsampling(
-                images[idx], graph, own_leaves, refined[regions] - refined[regions.start], None
-            )
+            own = _prepare_upsampling(images[idx], graph, own_leaves, refined[regions] - first, None)
+            yield own if doubled is None else replace(own, _doubled=doubled[idx] - first)
 
 
 def merges_batches(plan: Plan) -> bool:
@@ -104,12 +109,12 @@ def merges_batches(plan: Plan) -> bool:
 
 
 def build_hierarchy(
-    maps: PixelMaps, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None = None
+    maps: PixelMaps, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None, *, with_placement: bool
 ) -> tuple[Array, Hierarchy]:
     """Merge the regions of each image to `n_spixels` superpixels, refine their boundaries, and upsample them.
 
-    `merge_cost` replaces the default cost. Boundaries are only refined under a boundary map. In a batch, each
-    image must have more than `n_spixels` regions.
+    `merge_cost` replaces the default cost. Boundaries are only refined and placed under a boundary map. In a
+    batch, each image must have more than `n_spixels` regions.
 
     Returns the label maps (..., H, W), and the hierarchy of which they are a level.
     """
@@ -121,13 +126,17 @@ def build_hierarchy(
     hierarchy = _prepare_upsampling(maps, graph._replace(features=None), leaves, refined, merge_cost)
     doubling, leaves = hierarchy._doubling, hierarchy._leaves
 
-    # Mask constraints and joint bilateral upsampling need repairs that only the hierarchy makes.
-    needs_repair = plan.factor > 1 and (doubling is None or picture.within is not None)
-    if refined is None or needs_repair:
+    # Joint bilateral upsampling and mask constraints need repairs that only the hierarchy makes.
+    if refined is None or (plan.factor > 1 and doubling is None):
         return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
     labels = look_up(refined, graph.leaves if leaves is None else leaves)
     if doubling is not None:
-        labels = _upsample_superpixels(doubling, labels, picture.mask)
+        shape = Area(picture.shape).downsample(plan.factor // 2).shape  # after the first doubling
+        placement = Placement.find(graph, refined, labels, maps.steps, shape) if with_placement else None
+        labels = _apply_mask(doubling.upsample(labels, placement), picture.mask)
+        hierarchy = replace(hierarchy, _doubled=labels)
+        if picture.within is not None:
+            return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
     if doubling is None or picture.mask is None:
         labels = labels if leaves is None else number_by_first(labels)  # Moved pixels may change the order.
         return labels - labels[:, :1, :1] if picture.is_batch else labels, hierarchy
@@ -186,9 +195,8 @@ def _cut_at_full_size(
     return look_up(regions, graph.leaves), hierarchy
 
 
-def _upsample_superpixels(doubling: Doubling, labels: Array, mask: np.ndarray | None) -> Array:
-    """Upsample a label map. Fragments that the full-size mask cuts off join an adjacent superpixel."""
-    labels = doubling.upsample(labels)
+def _apply_mask(labels: Array, mask: np.ndarray | None) -> Array:
+    """Mask an upsampled label map. Fragments that the mask cuts off join an adjacent superpixel."""
     if mask is None:
         return labels
     labels = np.where(mask, labels, np.int32(OUTSIDE))
@@ -196,19 +204,11 @@ def _upsample_superpixels(doubling: Doubling, labels: Array, mask: np.ndarray | 
     return fill_from_neighbors(labels, look_up(find_fragments(sizes, owners), components, False))
 
 
-def _upsample_nested(
-    doubling: Doubling, leaves: np.ndarray, refined: np.ndarray | None, mask: np.ndarray | None
-) -> np.ndarray:
-    """Upsample the fine regions so that they nest in the upsampled superpixels of the `refined` level."""
-    upsampled = doubling.upsample(leaves)
-    if refined is None:
-        return upsampled
-    spixel_of = np.append(refined, np.int32(OUTSIDE))
-    labels = _upsample_superpixels(doubling, spixel_of[leaves], mask)
+def _nest_regions(leaves: np.ndarray, refined: np.ndarray, labels: np.ndarray) -> None:
+    """Change the upsampled fine regions in place, so that they nest in the upsampled superpixels `labels`."""
     # A pixel on which both maps disagree gets any region of its superpixel. It is then a fragment of that
     # region, which `rebuild_graph` gives to an adjacent region of the same superpixel.
     any_region = np.zeros(refined.max() + 1, np.int64)
     np.maximum.at(any_region, refined, np.arange(len(refined)))
-    differs = spixel_of[upsampled] != labels
-    upsampled[differs] = any_region[labels[differs]]
-    return upsampled
+    differs = look_up(refined, leaves) != labels
+    leaves[differs] = any_region[labels[differs]]

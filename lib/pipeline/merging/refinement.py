@@ -24,7 +24,7 @@ from lib.pipeline.arrays import (
 )
 from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.pipeline.regions.neighborhoods import SIDES, Neighborhoods
-from lib.pipeline.regions.region_graph import RegionGraph, sum_moments
+from lib.pipeline.regions.region_graph import RegionGraph, average_features, sum_moments
 
 # Weights of the energy terms. An increase of the feature term is free up to the tolerance. The squared
 # distance to the centroid is divided by the squared radius of a disk with the area of the region. All values
@@ -63,7 +63,7 @@ def settle_borders(graph: RegionGraph, regions: Array) -> Array:
     priority_at = xp.full_like(region, _STAYS, dtype=xp.uint8)
     moments = sum_moments(region, grid, n_regions)
     pixel_features = graph.features.reshape(-1, graph.features.shape[-1])
-    features = _mean_features(graph, regions, n_regions, pixel_features.shape[1])
+    features = average_features(graph, regions, n_regions)
 
     for _ in range(graph.settings.n_refinement_rounds):
         if len(pixel) == 0:
@@ -115,13 +115,6 @@ def _measure_spread(moments: Array, regions: Array, row: Array, col: Array) -> A
     shapes = cast(namespace(size).stack([row_sum / size, col_sum / size, math.pi / size]), "float32")
     y, x, weight = (each.take(regions) for each in cast(shapes, "float64"))
     return weight * ((row - y) ** 2 + (col - x) ** 2)
-
-
-def _mean_features(graph: RegionGraph, regions: Array, n_regions: int, n_channels: int) -> Array:
-    """Return the mean pixel features of each region, (n_regions, C) float32, with a position of 0."""
-    sums = sum_at(regions, graph.sizes[:, None] * graph.means[:, :n_channels], n_regions)
-    sums[:, graph.columns.position] = 0
-    return copy(cast(sums / sum_at(regions, graph.sizes, n_regions)[:, None], "float32"))
 
 
 def _find_boundary(values: Array, stride: int) -> Array:

@@ -9,6 +9,7 @@ from lib.pipeline.arrays import Array, convert, namespace
 
 _OFFSETS = np.array([(-1, -1), (-1, 0), (-1, 1), (0, 1), (1, 1), (1, 0), (1, -1), (0, -1)])  # clockwise
 SIDES = slice(1, None, 2)  # selects the 4-connected neighbors
+SIDE_BITS = 0b10101010  # selects them in a result of `to_bits`
 
 
 def _is_simple(bits: int) -> bool:

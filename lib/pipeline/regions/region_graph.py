@@ -214,6 +214,14 @@ def average_regions(graph: RegionGraph, features: Tensor, sample_step: int) -> A
     return convert(sums[1:], leaves) / n_sampled[:, None]
 
 
+def average_features(graph: RegionGraph, regions: Array, n_regions: int) -> Array:
+    """Return the mean pixel features of merged `regions`, (n_regions, C) float32, with a position of 0."""
+    assert graph.features is not None
+    sums = sum_at(regions, graph.sizes[:, None] * graph.means[:, : graph.features.shape[-1]], n_regions)
+    sums[:, graph.columns.position] = 0
+    return copy(cast(sums / sum_at(regions, graph.sizes, n_regions)[:, None], "float32"))
+
+
 def sum_regions(labels: Array, values: Array | None, n_regions: int) -> Array:
     """Sum values (..., H, W) or (..., H, W, K) in each region, in float64. Without values, count pixels."""
     idx = as_labels(labels).ravel() - OUTSIDE
