@@ -7,6 +7,8 @@ import numpy as np
 from scipy import ndimage
 from torch import Tensor
 
+from lib.pipeline.arrays import Array
+
 type WindowIndex = tuple[np.ndarray, ...]  # rows (h, 1) and columns (1, w), which may have gaps
 
 _CONTEXT = 16  # pixels around a sparse mask that the networks take as input
@@ -65,3 +67,14 @@ def fill_invalid(values: np.ndarray, valid: np.ndarray | None) -> np.ndarray:
     rows, cols = ndimage.distance_transform_edt(~valid[window], return_distances=False, return_indices=True)
     filled[window] = values[window].reshape(rows.size, -1).take(rows * rows.shape[1] + cols, axis=0)
     return filled
+
+
+def erode(mask: Array, side: int) -> Array:
+    """Return which squares lie inside masks (..., H, W), by their top left corners. SciPy is slower."""
+    covered = 1
+    while covered < side:
+        step = min(covered, side - covered)
+        mask = mask[..., step:, :] & mask[..., :-step, :]
+        mask = mask[..., step:] & mask[..., :-step]
+        covered += step
+    return mask

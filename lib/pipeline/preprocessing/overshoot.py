@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from lib.pipeline.arrays import Array, namespace
+from lib.pipeline.preprocessing.masks import erode
 from lib.runtime.errors import InputError
 
 ROUNDING = 1e-5  # Any filter may exceed [0, 1] by this much.
@@ -28,9 +29,9 @@ def measure_overshoot(images: Array, valid: np.ndarray | None = None) -> list[Ar
     is_beyond = excess > _MIN_AREA_EXCESS
     if valid is not None:
         images, excess, is_beyond = images[..., None, valid], excess[..., None, valid], is_beyond & valid
-    small_squares = _erode(is_beyond)
+    small_squares = erode(is_beyond, 9)
     is_sharp = (abs(clipped[..., 1:] - clipped[..., :-1]) > _SHARP_STEP).any(-1).any(-1)
-    has_area = (small_squares & is_sharp[..., None, None]).any(axes) | _erode(small_squares).any(axes)
+    has_area = (small_squares & is_sharp[..., None, None]).any(axes) | erode(small_squares, 9).any(axes)
     return [xp.amin(images, axes), xp.amax(images, axes), excess.mean(axes), has_area]
 
 
@@ -52,11 +53,3 @@ def check_overshoot(measures: list[Any], name: str, advice: str) -> None:
         raise InputError(f"{name} has NaN or infinite values; replace them, as in nan_to_num(0.5, 1, 0)")
     if not is_overshoot(low, high, *others):
         raise InputError(f"{name} must have floats in [0, 1], got {low:.4g} to {high:.4g}; {advice}")
-
-
-def _erode(mask: Any) -> Any:
-    """Return which squares of 9x9 pixels lie inside a mask, (..., H - 8, W - 8)."""
-    for step in (1, 1, 2, 4):
-        mask = mask[..., step:, :] & mask[..., :-step, :]
-        mask = mask[..., step:] & mask[..., :-step]
-    return mask

@@ -82,8 +82,30 @@ def test_no_lattice_escapes_the_search_for_a_marker(period, marker):
         pytest.param(gaussian_filter(np.random.default_rng(1).normal(size=SHAPE), 2) < 0.04, id="semi-dense"),
     ],
 )
-def test_the_wide_areas_of_a_sensor_are_holes(is_hole):
-    np.testing.assert_array_equal(find_holes(np.where(is_hole, 0, DEPTH)), is_hole)
+@pytest.mark.parametrize("marker", [0, 65_535])
+def test_the_wide_areas_of_a_sensor_are_holes(is_hole, marker):
+    np.testing.assert_array_equal(find_holes(np.where(is_hole, marker, DEPTH)), is_hole)
+
+
+@pytest.mark.parametrize("far", [255, 1000, 65_535])
+@pytest.mark.parametrize(
+    "gaps",
+    [(ROWS % 10 < 3) & (COLS % 10 < 3), (ROWS % 4 == 0) & (COLS % 4 == 0), COLS % 4 == 0],
+    ids=["windows", "foliage", "slits"],
+)
+def test_a_far_plane_also_shows_through_gaps(gaps, far):
+    is_object, gaps = (ROWS >= 20) & (COLS >= 20), gaps & (ROWS >= 30) & (COLS >= 30)
+    depth = np.where(is_object & ~gaps, 50 + ROWS // 4 + COLS // 4, far)
+    np.testing.assert_array_equal(find_holes(depth), gaps)
+
+
+def test_the_end_of_a_range_is_a_hole_despite_blur_and_outliers():
+    is_dot = (ROWS > 50) & (ROWS % 30 < 7) & (COLS % 30 < 7)
+    blurred = gaussian_filter(np.where(SKY | is_dot, 65_535.0, DEPTH), 0.7, radius=2)
+    assert find_holes(blurred)[SKY].all()
+    depth = np.where(SKY | THIN, 65_535.0, DEPTH)
+    depth[100, 100:110] = 300
+    np.testing.assert_array_equal(find_holes(depth), SKY | THIN)
 
 
 def test_a_clean_sky_with_a_jagged_outline_is_a_surface():
