@@ -85,3 +85,17 @@ def test_a_flash_affects_no_other_frame(margin_width, area, level):
     before, _, *after = (scale_image(video.update(frame)) for frame in (dark, flash, dark, dark, dark))
     for frame in after:
         np.testing.assert_array_equal(frame, before)
+
+
+@pytest.mark.parametrize(("dtype", "unit"), [("uint8", 1), ("uint16", 257), ("float32", 1 / 255)])
+@pytest.mark.parametrize(("shot", "card", "logo"), [(8, 255, 150), (8, 120, 220), (200, 0, 90)])
+def test_a_plain_frame_after_a_shot_of_low_contrast_keeps_its_object(dtype, unit, shot, card, logo):
+    is_logo, video = np.hypot(ROWS - 40, COLS - 70) < 9, VideoContrast()
+    scene, plain = (
+        accept_image((unit * each).astype(dtype)) for each in (shot + SCENE, np.where(is_logo, logo, card))
+    )
+    for frame in (scene, scene, scene):
+        video.update(frame)
+    for frame in (plain, plain, plain):
+        scaled = to_uint8(scale_image(video.update(frame)))
+        assert abs(scaled[is_logo].mean() - scaled[~is_logo].mean()) > 30
