@@ -146,6 +146,7 @@ def test_classes_are_pooled_in_one_compiled_graph():
         (lambda x, labels: pool(x, labels, reduce="sum"), "`reduce` must be 'mean', 'max' or"),
         (lambda x, labels: pool(x.movedim(1, -1), labels), r"seems to be channels-last"),
         (lambda x, labels: unpool(x, labels), r"`values` must be a tensor \(B, N, C\)"),
+        (lambda x, labels: unpool(torch.zeros(17, 3), labels), "17 rows, .* multiple of the batch size 2"),
         (lambda x, labels: unpool(pool(x, labels).mT, labels), "below the number of superpixels, 3"),
     ],
 )
@@ -206,6 +207,33 @@ def test_predicted_classes_are_unpooled(batch):
     assert torch.equal(unpool(classes[0], GRID), classes[0, GRID])
     assert torch.equal(unpool(classes, labels, (7, 7)), classes.view(batch, 7, 7))
     assert unpool(torch.tensor([4, 9]), torch.tensor([[0, 0, 1]]), (1, 1)).tolist() == [[4]]
+
+
+@pytest.mark.parametrize("batch", [1, 2])
+@pytest.mark.parametrize("size", [None, (5, 8)])
+def test_the_nodes_of_a_batch_graph_are_unpooled(batch, size):
+    logits, labels = torch.randn(batch, N_SPIXELS, 3), make_labels()[:batch]
+    for values in (logits, logits.argmax(dim=2)):
+        assert torch.equal(unpool(values.flatten(0, 1), labels, size), unpool(values, labels, size))
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.uint16, torch.uint32, torch.uint64])
+def test_unsigned_labels_and_classes(dtype):
+    labels, classes = GRID.to(dtype), (GRID % 5).to(dtype)
+    majority = pool(classes[::2, ::2], labels, reduce="majority")
+    assert torch.equal(unpool(majority, labels.numpy()), GRID % 5)
+
+
+def test_the_cells_of_a_uniform_area_vote_together(monkeypatch):
+    n_votes, vote = [], pooling._vote
+
+    def count_votes(classes, *arguments, **options):
+        n_votes.append(len(classes))
+        return vote(classes, *arguments, **options)
+
+    monkeypatch.setattr(pooling, "_vote", count_votes)
+    pool(torch.zeros(28, 28, dtype=torch.long), GRID, reduce="majority")
+    assert n_votes == [49 * 4]  # A superpixel has four rows of cells.
 
 
 def test_numpy_integers_do_not_overflow():

@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.pipeline.arrays import Array, nonzero, order_by
+from lib.pipeline.arrays import Array, order_by
 from lib.pipeline.regions.layouts import check_channels_first
 from lib.runtime.device import describe_argument, is_discrete_gpu, to_device
 from lib.runtime.errors import InputError
@@ -106,7 +106,8 @@ def unpool(values: Tensor, labels: Array, size: tuple[int, int] | None = None) -
     ----------
     values : Tensor, shape (B, N, C) or (N, C), or (B, N) or (N,)
         Values of each superpixel, such as the result of `pool` or class scores. Values without a channel
-        axis, such as predicted classes, need `labels` of shape (B, H, W) or (H, W), respectively.
+        axis, such as predicted classes, need `labels` of shape (B, H, W) or (H, W), respectively. With a
+        batch of labels, the nodes of `batch_graph`, (B * N, C) or (B * N,), are accepted too.
     labels : Tensor or ndarray, shape (B, H, W) or (H, W), integer
         Superpixel of each pixel, from 0. Pixels with a negative label are ignored.
     size : pair of int, optional
@@ -140,20 +141,22 @@ def unpool(values: Tensor, labels: Array, size: tuple[int, int] | None = None) -
         if not hasattr(size, "__len__") or len(size) != 2:
             raise InputError(f"must be a pair (height, width), got {size!r}", parameter="size")
         size = _as_integer(size[0], parameter="size"), _as_integer(size[1], parameter="size")
-    if values.ndim == 1:
-        return _unpool_scalars(values[None], labels, size)[0]
-    if values.ndim == 2 and labels.ndim == 3 and (len(labels) > 1 or len(values) == 1):
-        return _unpool_scalars(values, labels, size)
-    if values.ndim == 2:
-        return _unpool_vectors(values[None], labels, size)[0]
-    return _unpool_vectors(values, labels, size)
+    if values.ndim < 3 and labels.ndim == 2:
+        return unpool(values[None], labels[None], size)[0]
+    if values.ndim == 1 or (values.ndim == 2 and len(values) != len(labels)):  # the nodes of `batch_graph`
+        if len(values) % len(labels):
+            text = f"has {len(values)} rows, which is not a multiple of the batch size {len(labels)}"
+            raise InputError(text, parameter="values")
+        values = values.unflatten(0, (len(labels), -1))
+    return (_unpool_scalars if values.ndim == 2 else _unpool_vectors)(values, labels, size)
 
 
 def _pool_features(features: Tensor, labels: Tensor, n_spixels: int, reduce: str) -> Tensor:
     """Reduce a feature map (B, C, h, w) to (B, N, C)."""
     batch, n_channels, height, width = features.shape
     labels = _match_labels(labels, features, n_spixels, name="features")
-    spixel_idx, cell_idx, areas = _find_overlaps(labels, (height, width), parameter="features")
+    grid = _number_cells(labels, (height, width), parameter="features")
+    spixel_idx, cell_idx, areas = _find_overlaps(labels, grid)
     cells = features.movedim(1, -1).reshape(-1, n_channels)  # (B * h * w, C)
     pooled = _reduce_rows(cells, cell_idx, spixel_idx, areas, n_spixels * batch, reduce)
     return pooled.view(n_spixels, batch, n_channels).transpose(0, 1).contiguous()
@@ -168,20 +171,14 @@ def _pool_classes(classes: Tensor, labels: Tensor, n_spixels: int, ignore_index:
         return _pool_classes(classes[None], labels, n_spixels, ignore_index)[0]
     batch, height, width = classes.shape
     labels = _match_labels(labels, classes, n_spixels, name="features")
-    if classes.shape != labels.shape:
-        rows, cols = _locate_cells(labels, (height, width), parameter="features")
-        classes = classes[:, rows[:, None], cols]
-
-    # A run of pixels with the same superpixel and class votes with its length, so few values are sorted.
-    differs = (labels[..., 1:] != labels[..., :-1]) | (classes[..., 1:] != classes[..., :-1])
-    starts = nonzero(F.pad(differs, (1, 0), value=True))
-    lengths = F.pad(starts, (0, 1), value=labels.numel())[1:] - starts
-    image_idx = starts // (labels.shape[1] * labels.shape[2])
-    spixel_idx = (labels.flatten()[starts] * batch + image_idx).clamp(min=_IGNORED)
-    votes, default = classes.flatten()[starts].long(), _NO_CLASS
+    # A run of cells with the same class votes as its first cell, so few values are sorted.
+    is_first = F.pad(classes[..., 1:] != classes[..., :-1], (1, 0), value=True)
+    runs = _number_cells(labels, (height, width), parameter="features").mul_(is_first).cummax(2).values
+    spixel_idx, cell_idx, areas = _find_overlaps(labels, runs)
+    votes, default = classes.flatten()[cell_idx].long(), _NO_CLASS
     if ignore_index is not None:
         spixel_idx, default = spixel_idx.masked_fill(votes == ignore_index, _IGNORED), ignore_index
-    majority = _vote(votes, spixel_idx, lengths, n_spixels * batch, default=default)
+    majority = _vote(votes, spixel_idx, areas, n_spixels * batch, default=default)
     return majority.view(n_spixels, batch).T.contiguous()
 
 
@@ -196,7 +193,7 @@ def _unpool_vectors(values: Tensor, labels: Tensor, size: tuple[int, int] | None
         return pixels.view(batch, n_channels, *labels.shape[1:]).to(values.dtype)
 
     height, width = size
-    spixel_idx, cell_idx, areas = _find_overlaps(labels, size, parameter="size")
+    spixel_idx, cell_idx, areas = _find_overlaps(labels, _number_cells(labels, size, parameter="size"))
     spixels = values.transpose(0, 1).reshape(-1, n_channels)  # (N * B, C)
     cells = _reduce_rows(spixels, spixel_idx, cell_idx, areas, batch * height * width, "mean")
     return cells.view(batch, height, width, n_channels).movedim(-1, 1).contiguous()
@@ -208,7 +205,7 @@ def _unpool_scalars(values: Tensor, labels: Tensor, size: tuple[int, int] | None
         return _unpool_vectors(values[..., None], labels, size)[:, 0]
     batch, n_spixels = values.shape
     labels = _match_labels(labels, values, n_spixels, name="values")
-    spixel_idx, cell_idx, areas = _find_overlaps(labels, size, parameter="size")
+    spixel_idx, cell_idx, areas = _find_overlaps(labels, _number_cells(labels, size, parameter="size"))
     cells = _vote(
         F.pad(values.T.flatten().long(), (0, 1))[spixel_idx],
         cell_idx,
@@ -268,22 +265,24 @@ def check_labels_below(labels: Tensor, n_spixels: int) -> None:
         raise InputError(text, parameter="labels")
 
 
-def _find_overlaps(labels: Tensor, size: tuple[int, int], *, parameter: str) -> tuple[Tensor, Tensor, Tensor]:
-    """List the P pairs of a superpixel and a cell that share pixels, for a grid of `size` (h, w).
+def _find_overlaps(labels: Tensor, cells: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """List the P pairs of a superpixel and a cell that share pixels.
+
+    `cells` (B, h, w) holds the flat index that each cell counts as, and may be overwritten.
 
     Returns three tensors (P,): the flat index of the superpixel in (N, B), the flat index of the cell in
     (B, h, w), and the number of shared pixels. Pixels with a negative label have `_IGNORED` as both indices,
     because the host would have to wait for a GPU to remove them.
     """
-    batch, (height, width) = len(labels), size
+    batch, height, width = cells.shape
     n_cells = height * width
-    rows, cols = _locate_cells(labels, size, parameter=parameter)
-    images = torch.arange(batch, device=labels.device)[:, None, None]
-    keys = labels * (batch * n_cells)  # the flat index in (N, B, h, w), negative for ignored pixels
-    keys += images * n_cells + rows[:, None] * width
-    keys += cols
+    if cells.shape != labels.shape:
+        rows = _nearest_cells(height, labels.shape[1], labels.device)
+        cols = _nearest_cells(width, labels.shape[2], labels.device)
+        cells = cells.gather(2, cols.expand(batch, height, -1)).index_select(1, rows)
+    keys = cells.add_(labels, alpha=batch * n_cells)  # flat index in (N, B, h, w), negative if ignored
 
-    keys = keys.flatten().clamp(min=_IGNORED)
+    keys = keys.flatten().clamp_(min=_IGNORED)
     if is_discrete_gpu(keys.device):
         pair_keys, areas = torch.unique(keys, return_counts=True)
     else:  # Neighbors in a row mostly have the same key, so sorting runs of pixels is several times faster.
@@ -293,17 +292,16 @@ def _find_overlaps(labels: Tensor, size: tuple[int, int], *, parameter: str) -> 
     return pair_keys // n_cells, (pair_keys % (batch * n_cells)).masked_fill(pair_keys < 0, _IGNORED), areas
 
 
-def _locate_cells(labels: Tensor, size: tuple[int, int], *, parameter: str) -> tuple[Tensor, Tensor]:
-    """Return the row of a grid (h, w) for each row of the labels, and its column for each column."""
-    (_, image_height, image_width), (height, width) = labels.shape, size
+def _number_cells(labels: Tensor, size: tuple[int, int], *, parameter: str) -> Tensor:
+    """Return the flat index of each cell, (B, h, w), for a grid of `size` (h, w) over each label map."""
+    (batch, image_height, image_width), (height, width) = labels.shape, size
     if not (0 < height <= image_height and 0 < width <= image_width):
         raise InputError(
             f"must have at most the height and width of the labels, ({image_height}, {image_width}), "
             f"got ({height}, {width})",
             parameter=parameter,
         )
-    device = labels.device
-    return _nearest_cells(height, image_height, device), _nearest_cells(width, image_width, device)
+    return torch.arange(batch * height * width, device=labels.device).view(batch, height, width)
 
 
 def _nearest_cells(n_cells: int, n_pixels: int, device: torch.device) -> Tensor:
