@@ -41,8 +41,9 @@ class SoftAssignment:
         return self.grid.n_cells
 
     def labels(self) -> Tensor:
-        """Return the most likely superpixel of every pixel (H in the paper), shape (B, H, W), int64."""
-        labels = self.grid.best_labels(self.affinity.detach())
+        """Return the most likely superpixels (H in the paper), (B, H, W) int64, and -1 outside the mask."""
+        affinity = self.affinity.detach()
+        labels = self.grid.best_labels(affinity).masked_fill(affinity.sum(dim=2) == 0, -1)
         return self.grid.to_pixels(labels[..., None]).squeeze(1).long()
 
     def spixel_means(self, values: Tensor) -> Tensor:

@@ -301,3 +301,11 @@ FEATURES = torch.zeros(1, 3, 20, 31)
 def test_bad_arguments(function, features, n_spixels, options, message):
     with pytest.raises(ValueError, match=message):
         function(features, n_spixels, **options)
+
+
+@pytest.mark.parametrize("dtype", [torch.bool, torch.uint8, torch.int64, torch.float32])
+def test_pixels_outside_a_mask_of_any_type_get_no_label(dtype):
+    features, mask = torch.randn(2, 3, 20, 31), torch.rand(2, 20, 31) < 0.7
+    mask[..., 18:] = False
+    labels = slic(features, 12, mask=(255 * mask).to(dtype)).labels()
+    assert torch.equal(labels, slic_labels(features, 12, mask=mask).long().masked_fill(~mask, -1))
