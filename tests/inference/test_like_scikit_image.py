@@ -224,6 +224,17 @@ def test_an_array_that_looks_channels_first_needs_its_axis():
     assert superpixels(planes, 12, channel_axis=-1).shape == planes.shape[:2]
 
 
+@pytest.mark.parametrize("shape", [(1, 40, 50), (3, 28, 28), (3, 40, 5), (4, 9, 12), (13, 40, 50)])
+def test_channels_first_arrays_of_any_width_are_rejected(shape):
+    with pytest.raises(InputError, match="set channel_axis=0"):
+        superpixels(np.zeros(shape), 4)
+
+
+@pytest.mark.parametrize("shape", [(1, 40, 3), (3, 40, 1), (9, 9, 103), (40, 50, 60)])
+def test_strips_and_hyperspectral_arrays_are_channels_last(shape):
+    assert superpixels(np.random.default_rng(0).random(shape), 4).shape == shape[:2]
+
+
 def test_sigma_smooths():
     rescaled = (IMAGE - IMAGE.min()) / np.ptp(IMAGE)
     smooth = gaussian_filter(rescaled, (1, 2, 0))
