@@ -104,6 +104,15 @@ def test_weights_of_wrapped_models(suffix, tmp_path):
         assert equal_weights(loaded.model.feature_extract, model.feature_extract)
 
 
+@pytest.mark.parametrize("key", ["state_dict", "model_state_dict"])
+@pytest.mark.parametrize("name", ["base", "fast"])
+def test_weights_under_the_key_of_another_training_script(name, key, tmp_path):
+    loaded = load_model(name)
+    weights, settings = loaded.model.state_dict(), {} if name == "base" else loaded.settings()
+    torch.save({"step": "last", "optimizer": "adam", key: weights, **settings}, tmp_path / "best.tar")
+    torch.testing.assert_close(load_model(tmp_path / "best.tar").model.state_dict(), weights)
+
+
 def test_files_run_no_code(tmp_path):
     class Harm:
         def __reduce__(self):
