@@ -6,6 +6,7 @@ from itertools import product
 
 import numpy as np
 import pytest
+import torch
 
 from lib.metrics import score_label_maps
 from lib.metrics.definitions import ALL_METRICS, PAIR_METRICS, REPORTED_METRICS
@@ -411,3 +412,13 @@ def test_memory_grows_linearly_with_the_number_of_cells():
     tracemalloc.stop()
     assert scores == pytest.approx({"asa": 0.75, "ue_np": 0.5, "mean_iou": 0.6})
     assert peak < 50e6  # a table of all pairs has 800 MB
+
+
+@pytest.mark.parametrize("convert", [torch.from_numpy, np.uint8, np.uint16, np.uint64])
+def test_tensors_and_unsigned_labels_get_the_same_scores(convert):
+    rows, cols = np.indices((20, 31))
+    labels, truth = 255 - rows // 5 * 4 - cols // 8, rows // 7
+    image_rgb = np.dstack([rows, cols, rows]).astype(np.uint8)
+    metrics = ["asa", "boundary_recall", "compactness", "explained_variation"]
+    found = score_label_maps([convert(labels)], torch.from_numpy(image_rgb), [convert(truth)], metrics)
+    assert found == score_label_maps([labels], image_rgb, [truth], metrics)
