@@ -180,10 +180,12 @@ def resolve_device(name: str) -> torch.device:
 
 
 def to_device(values: np.ndarray | Tensor, device: torch.device | str) -> Tensor:
-    """Return values on a device; a copy to a GPU is queued there, and the host does not wait for it."""
+    """Return values on a device; the host waits for a copy to a GPU only if the values are pinned."""
     tensor = values if isinstance(values, Tensor) else torch.as_tensor(values, device="cpu")
     # `torch.compile` cannot trace `pin_memory`.
     if not torch.compiler.is_compiling() and is_discrete_gpu(device) and tensor.device.type == "cpu":
+        if tensor.is_pinned():  # `pin_memory` would not copy it, and its owner may overwrite it at once.
+            return tensor.to(device)
         if 0 in tensor.stride():  # The result of `expand` cannot be pinned.
             tensor = tensor.contiguous()
         return tensor.pin_memory().to(device, non_blocking=True)

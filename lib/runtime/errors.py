@@ -72,15 +72,22 @@ def _nearest_of_others(path: Path, others: Sequence[Path]) -> Path | None:
 
 # In errors of PyTorch on a GPU and on a CPU, of other libraries, of the system, and of OpenCV.
 _OUT_OF_MEMORY = (
-    *("out of memory", "DefaultCPUAllocator", "STATUS_ALLOC_FAILED"),
+    *("out of memory", "DefaultCPUAllocator", "STATUS_ALLOC_FAILED", "_ALLOCATION_FAILED"),
     *("Cannot allocate memory", "Insufficient memory"),
 )
+# In errors of PyTorch if cuDNN has no room for its workspace. They have other causes too.
+_NO_ALGORITHM = "unable to find an engine", "Unable to find a valid cuDNN algorithm"
 
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Return True if a library, or PyTorch on any device, ran out of memory."""
     is_told = not isinstance(error, InputError) and any(part in str(error) for part in _OUT_OF_MEMORY)
     return is_told or isinstance(error, MemoryError)
+
+
+def may_be_out_of_memory(error: BaseException) -> bool:
+    """Return True if a smaller batch may avoid an error."""
+    return is_out_of_memory(error) or any(part in str(error) for part in _NO_ALGORITHM)
 
 
 MORE_SHARED_MEMORY = "enlarge the paging file" if sys.platform == "win32" else "raise --shm-size in Docker"
