@@ -64,10 +64,11 @@ class Page:
         for widget in (self.widgets.image, self.widgets.video):
             if not (upload := values.get(widget)):
                 continue
+            path = upload["path"]
             with visitor.checking:
-                if upload["path"] not in visitor.problems:
-                    visitor.problems[upload["path"]] = self._find_problem(visitor, widget, upload["path"])
-            if problem := visitor.problems[upload["path"]]:
+                if (widget, path) not in visitor.problems:
+                    visitor.problems[widget, path] = self._find_problem(visitor, widget, path)
+            if problem := visitor.problems[widget, path]:
                 nothing = dict.fromkeys(self.widgets.files) | {self.widgets.channels: RGB}
                 return values | nothing | visitor.opened | {REJECTION: problem}
         return values

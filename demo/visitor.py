@@ -59,7 +59,7 @@ class Visitor:
     opened : dict
         The values of `Widgets.files` when an image or a video was last accepted, by widget.
     problems : dict
-        Why each checked upload cannot be opened, by its path. The text is empty for a usable one.
+        Why each checked upload cannot be opened, by its widget and path. The text is empty for a usable one.
     notice : Notice or None
         The outcome of the last task or upload, until the marks or the settings change.
     screens : dict
@@ -84,7 +84,7 @@ class Visitor:
         self.video: AnnotatedVideo | None = None
         self.next_video: AnnotatedVideo | None = None
         self.opened: dict[Any, Any] = {}
-        self.problems: dict[str, str] = {}
+        self.problems: dict[tuple[Any, str], str] = {}
         self.checking = threading.Lock()  # Several requests name a new upload, which is checked once.
         self.notice: Notice | None = None
         self.screens: dict[str, Screen] = {}

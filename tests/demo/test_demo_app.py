@@ -1131,6 +1131,30 @@ def test_a_damaged_image_does_not_close_the_video(page, tmp_path):
     browser.expect(browser.banner).to_be_hidden()
 
 
+def test_each_field_checks_a_file_on_its_own(page, tmp_path):
+    browser, image_rgb = Browser(page, 1366, 768), make_two_disks(2)[0][0]
+    video_field, first, second = (
+        page.locator("#video input[type=file]"),
+        tmp_path / "a.jpg",
+        tmp_path / "b.jpg",
+    )
+    Image.fromarray(image_rgb).save(first)
+    video_field.set_input_files(first)
+    browser.wait_for_banner("a.jpg has only one frame")
+    browser.upload(image_rgb, first)
+    browser.expect(browser.banner).to_be_hidden()
+
+    browser.upload(image_rgb, second)
+    browser.click(30 / 160, 30 / 96)
+    browser.wait_for("200 superpixels, object 1")
+    for file in (second, first):
+        video_field.set_input_files(file)
+        browser.wait_for_banner(f"{file.name} has only one frame")
+        browser.expect(page.locator(".source img")).to_have_attribute("src", re.compile("b.jpg"))
+    browser.rename("disk")
+    browser.wait_for("200 superpixels, disk")
+
+
 def test_an_interrupted_upload_is_removed(server_folder):
     def find_uploads():
         with suppress(FileNotFoundError):
