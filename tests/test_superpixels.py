@@ -151,3 +151,12 @@ def test_a_level_may_be_finer_than_the_fine_regions_but_not_than_the_pixels():
     assert regions.at(190).n_measured == 190
     with pytest.raises(InputError, match="204 labelled pixels"):
         regions.at(205)
+
+
+@pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.uint64])
+def test_unsigned_labels_give_the_same_graph(dtype):
+    labels, image_rgb = np.arange(256, dtype=np.int32).reshape(8, 32), np.ones((8, 32, 3), np.uint8)
+    found, expected = (
+        Superpixels(each, image_rgb, 256).to_graph() for each in (labels.astype(dtype), labels)
+    )
+    torch.testing.assert_close(found, expected)

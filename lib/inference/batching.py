@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
-from lib.runtime.errors import InputError, RunError, is_out_of_memory
+from lib.runtime.errors import InputError, RunError, may_be_out_of_memory
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper
 from lib.segmentation.batches import count_on_device, segment_pictures
@@ -60,7 +60,7 @@ def segment_in_advance(
             with stop_flag.raises_at_once():
                 found = segment_pictures(segmenter._select_stages(), pictures, request, on_device=True)
         except (InputError, RuntimeError, MemoryError) as error:
-            if not (isinstance(error, InputError) or is_out_of_memory(error)):
+            if not (isinstance(error, InputError) or may_be_out_of_memory(error)):
                 raise
             return tasks
         results: dict[Picture | None, Superpixels] = dict(zip(pictures, found, strict=True))

@@ -45,8 +45,9 @@ def stack(parts: Sequence[Array], device: torch.device | str | None = None) -> A
         return np.stack(parts) if device is None else to_device(np.stack(parts), device)
     if len(parts) == 1:
         return to_device(parts[0][None], device)
-    on_device = [each if isinstance(each, Tensor) else to_device(each.copy(), device) for each in parts]
-    return to_device(torch.stack(on_device), device)
+    like = next(each for each in parts if isinstance(each, Tensor))  # The tensors then take one transfer too.
+    tensors = [each if isinstance(each, Tensor) else convert(each.copy(), like) for each in parts]
+    return to_device(torch.stack(tensors), device)
 
 
 def cast(values: Array, dtype: str) -> Array:

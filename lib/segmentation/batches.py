@@ -17,7 +17,7 @@ from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.scaling import ValueRange
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.runtime.device import count_free_bytes, is_discrete_gpu
-from lib.runtime.errors import InputError, is_out_of_memory
+from lib.runtime.errors import InputError, may_be_out_of_memory
 from lib.segmentation.preparation import prepare_batch
 from lib.segmentation.stages import Stages, to_superpixels
 from lib.superpixels import Superpixels
@@ -73,7 +73,7 @@ def segment_chunks(
                 raise InputError(f"image {start} of the batch: {error}") from error
             size //= 2
         except (RuntimeError, MemoryError) as error:
-            if size == 1 or not is_out_of_memory(error):
+            if size == 1 or not may_be_out_of_memory(error):
                 raise
             size //= 2
         else:
