@@ -22,6 +22,9 @@ from scipy.io import savemat
 ROOT = Path(__file__).resolve().parent.parent
 SHAPE = 96, 128  # of the generated images, in pixels
 
+# An earlier command of the README would cause this warning if it trained into the default folder.
+UNUSED_MODEL = re.compile(r"best_model\.pth.* is not (used|evaluated)")
+
 Command = tuple[str, str]  # The text that is printed, and the line for the shell.
 
 # These options are appended to the commands of a script.
@@ -86,7 +89,7 @@ def list_commands(block: str, language: str) -> list[Command]:
 
 
 def run_in_order(commands: list[Command], folder: Path) -> bool:
-    """Run commands with one thread and print their times. Return False as soon as one fails."""
+    """Run commands with one thread and print their times. Return False if one fails or warns of a model."""
     variables = {"HF_HUB_CACHE": str(folder / "hub"), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
     for title, line in commands:
         start = time.monotonic()
@@ -94,10 +97,9 @@ def run_in_order(commands: list[Command], folder: Path) -> bool:
             ["bash", "-c", line], cwd=folder, env=os.environ | variables, capture_output=True
         )
         print(f"{time.monotonic() - start:5.1f} s  {title}", flush=True)
-        if run.returncode:
-            print(
-                f"{(run.stdout + run.stderr).decode()}\nThis part of the README failed: {title}", flush=True
-            )
+        output = (run.stdout + run.stderr).decode()
+        if run.returncode or UNUSED_MODEL.search(output):
+            print(f"{output}\nThis part of the README failed: {title}", flush=True)
             return False
     return True
 

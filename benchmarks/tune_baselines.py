@@ -8,16 +8,18 @@ DATASET  images                                                      score
 bsds     15 images of BSDS500 val                                    ASA
 jhmdb    the middle frame of each development title of J-HMDB        object IoU
 davis    15 halved frames of the training videos of DAVIS 2016       object IoU
+nyu      15 images of NYUv2 train, for the weight of extra-slic      ASA
 xiph     every other video of Xiph, halved in space and time         SA3D of 3D SLIC
 
     python -m benchmarks.tune_baselines bsds BSR --method tuned-seeds
+    python -m benchmarks.tune_baselines nyu NYUv2/train
 
 The benchmarks of batches, domains and the ablation run this search themselves.
 """
 
 import argparse
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -34,7 +36,8 @@ from lib.cli.types import existing_dir, positive_int
 from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
-from lib.evaluation.methods import TUNED_SEEDS, TUNED_SLIC, FunctionMethod
+from lib.datasets.folder import FolderDataset
+from lib.evaluation.methods import EXTRA_SLIC, TUNED_SEEDS, TUNED_SLIC, FunctionMethod
 from lib.files.images import read_image
 
 METHODS = {method.name: method for method in (TUNED_SLIC, TUNED_SEEDS, FAST_SLIC, FELZENSZWALB)}
@@ -44,6 +47,7 @@ CANDIDATES: dict[str, Sequence[Any]] = {
     "sigma": (0, 0.5, 1, 2, 4, 8),
     "min_size_factor": (0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     "chroma": (0.4, 1, 2.5, 6),
+    "extra_weight": (2.5, 5, 10, 20, 40, 80, 160),
     "n_iter": (10, 20),
     "frame_distance": (0.06, 0.25, 1, 4),
     "color_space": ("HSV", "HSV_FULL", "Lab"),
@@ -91,14 +95,18 @@ def list_adjacent(settings: Settings, candidates: Mapping[str, Sequence[Any]]) -
 
 
 def tune(
-    method: FunctionMethod, images: Sequence[SegmentedImage], n_spixels: int, metric: str = "asa"
+    method: FunctionMethod,
+    images: Sequence[SegmentedImage],
+    n_spixels: int,
+    metric: str = "asa",
+    names: Collection[str] = CANDIDATES,
 ) -> FunctionMethod:
-    """Return a method with its best settings for some images. The search starts from its current settings."""
+    """Return a method with the best values of the settings `names`, starting from its current ones."""
 
     def measure(settings: Settings) -> tuple[float, float]:
         return measure_metric(method.with_options(**settings), images, n_spixels, metric)
 
-    start = {name: value for name, value in method.description.items() if name in CANDIDATES}
+    start = {name: value for name, value in method.description.items() if name in names}
     return method.with_options(**search(measure, start, n_spixels))
 
 
@@ -148,7 +156,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("dataset", choices=["bsds", "jhmdb", "davis", "xiph"], help="tune on this dataset")
+    parser.add_argument(
+        "dataset", choices=["bsds", "nyu", "jhmdb", "davis", "xiph"], help="tune on this dataset"
+    )
     parser.add_argument("source", type=existing_dir, help="read the unpacked download from this folder")
     parser.add_argument("--method", choices=METHODS, default=TUNED_SLIC.name, help="tune this 2D method")
     parser.add_argument("--nspix", type=positive_int, default=200, help="tune for this number of superpixels")
@@ -157,6 +167,10 @@ def main(argv: Sequence[str] | None = None) -> None:
         tune_slic_3d(args.source, args.nspix)
     elif args.dataset == "bsds":
         tune(METHODS[args.method], choose_images(BSDSDataset(args.source, "val")), args.nspix)
+    elif args.dataset == "nyu":
+        channels = {"sources": [str(args.source / "extra")], "bands": (), "missing": 0}
+        dataset = FolderDataset(args.source / "images", ignore_label=0, channels=channels)
+        tune(EXTRA_SLIC, choose_images(dataset), args.nspix, names=["extra_weight"])
     else:
         frames = read_jhmdb(args.source) if args.dataset == "jhmdb" else read_davis(args.source)
         tune(METHODS[args.method], list(frames), args.nspix, "mean_iou_foreground")

@@ -1,18 +1,23 @@
 """Paired differences between two runs on the same samples.
 
 A *sample* is an image, or a whole video, because the frames of a video are not independent. Most of the
-variance of a score comes from the samples, and cancels in their differences.
+variance of a score comes from the samples, and cancels in their differences. The seeds of a training
+run add a variance that does not cancel.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from scipy.stats import t
 
 from lib.datasets.base import groups_of
+from lib.evaluation.seeds import average_seeds
 from lib.evaluation.tables import (
     RUN,
     Row,
+    deviation_column,
     error_column,
     group,
     improved_column,
@@ -26,7 +31,7 @@ from lib.metrics.definitions import ALL_METRICS, Metric
 
 
 class RunScores(NamedTuple):
-    """The scores of one run on a dataset."""
+    """The scores of one run on a dataset, averaged over its seeds."""
 
     means: Row
     rows: Sequence[Row]  # from which the means were computed
@@ -44,24 +49,44 @@ class Comparison(NamedTuple):
     def to_row(self) -> Row:
         """Return the differences of the means, ours minus theirs, under a name such as "base - slic".
 
-        Each difference gets its standard error. If the metric has a better direction, it also gets the number
-        of samples on which ours is better. A tie is not an improvement. A score that is undefined in either
-        run is skipped in both.
+        Each difference gets its standard error and its p-value. If the metric has a better direction, it also
+        gets the number of samples on which ours is better. A tie is not an improvement. A score that is
+        undefined in either run is skipped in both.
         """
         ours, theirs = self.ours.means, self.theirs.means
         row = {name: ours[name] for name in ("dataset", *RUN, "images", "pairs") if name in ours}
         row["method"] = f"{ours['method'].removesuffix('@' + theirs['method'])} - {theirs['method']}"
         samples = self.ours.samples
+        seeded = [(run, run["seeds"]) for run in (ours, theirs) if "seeds" in run]
         row["samples"] = int(samples.max()) + 1
         for metric in self.ours.metrics:
             minuend, subtrahend = (list_scores(run.rows, metric.name) for run in self)
             differences = minuend - subtrahend
             row[metric.name] = mean(differences)
-            row[error_column(metric.name)] = standard_error(differences, samples)
+            error, p = standard_error(differences, samples), None
+            if error is not None:
+                errors = [(error, len(np.unique(samples[~np.isnan(differences)])))]
+                errors += [(run[deviation_column(metric.name)] / math.sqrt(n), n) for run, n in seeded]
+                error, p = math.hypot(*(each for each, _ in errors)), p_value(row[metric.name], errors)
+            row |= {error_column(metric.name): error, f"{metric.name}_p": p}
             if metric.higher_is_better is not None and not np.isnan(differences).all():
                 gains = sign_of(metric) * np.bincount(samples, np.nan_to_num(differences))
                 row[improved_column(metric.name)] = int(np.count_nonzero(gains > 0))
         return row
+
+
+def p_value(difference: float, errors: Sequence[tuple[float, int]]) -> float:
+    """Return the two-sided p-value of a difference, given standard errors with their numbers of observations.
+
+    The variances add, and the degrees of freedom are those of Welch and Satterthwaite. One error gives the
+    paired t-test. Errors over samples and over seeds give the min F' test of Clark, "The Language-as-Fixed-
+    Effect Fallacy", 1973. It is conservative, because all errors contain the noise of the single scores.
+    """
+    variance = sum(error**2 for error, _ in errors)
+    if variance == 0:
+        return float(difference == 0)
+    degrees = 1 / sum((error**2 / variance) ** 2 / (count - 1) for error, count in errors)
+    return float(2 * t.sf(abs(difference) / math.sqrt(variance), degrees))
 
 
 def sign_of(metric: Metric) -> int:
@@ -72,11 +97,11 @@ def sign_of(metric: Metric) -> int:
 def collect_runs(rows: Sequence[Row], dataset: Any, seconds: Sequence[float] = ()) -> list[RunScores]:
     """Return the scores of each run, from the rows of all images of a dataset; see `summarize`."""
     groups, _ = groups_of(dataset)
-    all_means = summarize(rows, seconds, groups)
+    all_means = average_seeds(summarize(rows, seconds, groups))
     metrics = [metric for name, metric in ALL_METRICS.items() if name in rows[0]]
     return [
         RunScores(means, own, number_samples(own, groups), metrics, dataset)
-        for means, own in zip(all_means, group(rows, RUN).values(), strict=True)
+        for means, own in zip(all_means, group(average_seeds(rows), RUN).values(), strict=True)
     ]
 
 

@@ -15,6 +15,7 @@ from lib.evaluation.comparisons import Comparison, RunScores, sign_of
 from lib.evaluation.figures import draw_panels, write_sheet
 from lib.evaluation.methods import Method, Run, Setting, display_names
 from lib.evaluation.record import PICTURES, EvaluationSet
+from lib.evaluation.seeds import method_of
 from lib.evaluation.tables import group, mean
 from lib.metrics.definitions import PAIR_METRICS, Metric
 from lib.runtime.defaults import BASE
@@ -38,12 +39,14 @@ def write_examples(
     The images are ranked by the difference between the `evaluated` method and its strongest competitor, in
     the first `shown` metric that needs ground truth. If that competitor is a label folder, all methods get
     its number of superpixels. Without a competitor, the images are ranked by their scores at the median.
+    A method with several seeds is ranked by their mean, and drawn with the first one.
     """
     directed = [metric for metric in shown if metric.higher_is_better is not None]
     ranking = [metric for metric in directed if metric.name in PAIR_METRICS] + directed
     if not ranking:
         return
     metric, titles = ranking[0], display_names(methods)
+    methods = [method for method in methods if method.name == method_of(method.name)]
     own_runs = [run for run in runs if run.means["method"] == evaluated]
     pos_scale = own_runs[0].means["pos_scale"]
     own_runs = [run for run in own_runs if run.means["pos_scale"] == pos_scale]
@@ -62,7 +65,7 @@ def write_examples(
     images, cache, rows = list(group(ours.rows, ["image"]).values()), NetworkCache(), []
     for idx, kind in choose_examples(sign_of(metric) * values, groups_of(ours.dataset)[0]):
         image = check_image(ours.dataset[idx])
-        n_spixels = ours.means["requested"] or images[idx][0]["n_spixels"]
+        n_spixels = ours.means["requested"] or round(images[idx][0]["n_spixels"])
         columns: dict[str, Run] = {}
         for method in sorted(methods, key=lambda method: method.name != BASE):  # as in the tables
             scale = pos_scale if pos_scale in method.pos_scales else method.pos_scales[0]

@@ -14,7 +14,7 @@ from lib.datasets.base import SegmentedImage, check_image
 from lib.evaluation.methods import Method, Run, Setting
 from lib.evaluation.record import PICTURES, EvaluationSet
 from lib.evaluation.scoring import segment_image
-from lib.evaluation.tables import CURVE, Row, group, mean
+from lib.evaluation.tables import CURVE, Row, deviation_column, group, mean
 from lib.metrics.definitions import ALL_METRICS, Metric, score_label_maps
 from lib.metrics.label_map import VOID, LabelMap, Pair
 from lib.outputs.drawing import draw_boundaries, draw_flow
@@ -32,7 +32,8 @@ _LINES_PER_PANEL = 240  # This many boundaries fill the width of an image, so th
 def write_curves(out_dir: Path, dataset: EvaluationSet, runs: Sequence[Row], shown: Sequence[Metric]) -> None:
     """Plot each metric against the measured number of superpixels, and those `shown` in one figure.
 
-    Writes `<file_name>_<metric>` and `<file_name>_curves`, as .png and .svg.
+    Writes `<file_name>_<metric>` and `<file_name>_curves`, as .png and .svg. A band around a line shows the
+    standard deviation over the seeds.
     """
     curves = group(runs, CURVE)
     is_sweep = len({method for method, _ in curves}) < len(curves)
@@ -43,8 +44,9 @@ def write_curves(out_dir: Path, dataset: EvaluationSet, runs: Sequence[Row], sho
         panels[name] = {}
         for (method, pos_scale), curve_runs in curves.items():
             line = f"{method}, pos_scale {pos_scale:g}" if is_sweep and pos_scale is not None else method
-            points = sorted((run["n_spixels"], run[name]) for run in curve_runs)
-            panels[name][line] = [count for count, _ in points], [value for _, value in points]
+            points = sorted(curve_runs, key=lambda run: run["n_spixels"])
+            columns = [each for each in ("n_spixels", name, deviation_column(name)) if each in points[0]]
+            panels[name][line] = tuple([point[column] for point in points] for column in columns)
     arrows = {True: " ↑", False: " ↓", None: ""}
     for picture, metrics in {"curves": shown, **{name: [ALL_METRICS[name]] for name in panels}}.items():
         titled = {each.title + arrows[each.higher_is_better]: panels[each.name] for each in metrics}

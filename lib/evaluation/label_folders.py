@@ -4,9 +4,11 @@ import hashlib
 import warnings
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 
 import numpy as np
+from matplotlib import colormaps
 from PIL import Image
 from scipy.ndimage import find_objects
 
@@ -30,6 +32,7 @@ _CSV_ENDING = "_img"  # SpixelFCN and AINet add it to the name of the image.
 # Superpixels without enforced connectivity have at least this fraction of the pixels in their largest parts.
 _MIN_CONNECTED = 0.4
 _FULL_8_BITS = (255, 256)  # labels, counted from 1 or from 0
+_MAX_COLORS = 256  # of a colormap
 _MAX_EXTENT = 6  # of a superpixel in several parts, in widths of a typical superpixel
 _MAX_COPIED = 0.5  # A file with a larger fraction of the gray values of its image is an overlay.
 _MAX_BLACK = 8  # Darker pixels do not count, because the label 0 on a black background is not a copy.
@@ -169,8 +172,30 @@ def reject_overlay(file: Path, image_rgb: np.ndarray) -> None:
 
 def check_superpixels(labels: np.ndarray, file: Path) -> None:
     """Raise `InputError` if the labels (H, W) of a file cannot be superpixels."""
+    _reject_colormap(file)
     if problem := _find_problem(np.unique(labels, return_inverse=True)[1].reshape(labels.shape)):
         raise InputError(f"{file} holds no superpixels: {problem}; {_NEEDS_LABELS}")
+
+
+def _reject_colormap(file: Path) -> None:
+    """Raise `InputError` if a PNG file has the colors that a colormap gives to more labels than colors."""
+    if file.suffix.lower() != ".png":
+        return
+    with named_errors(file, "label map"), Image.open(file) as stored:
+        counted = stored.convert("RGB").getcolors(_MAX_COLORS) if stored.mode in ("RGB", "RGBA") else None
+    colors: set = {color for _, color in counted or ()}
+    for name in colormaps if colors else ():
+        if colors <= _draw_labels(name, _MAX_COLORS + 1) and any(
+            colors == _draw_labels(name, n_labels) for n_labels in range(len(colors) + 1, _MAX_COLORS + 2)
+        ):
+            text = f"has the {len(colors)} colors of a colormap, which gives several labels the same color"
+            raise InputError(f"{file} {text}; {_NEEDS_LABELS}")
+
+
+@cache
+def _draw_labels(colormap: str, n_labels: int) -> set[tuple[int, ...]]:
+    """Return the colors that `matplotlib.pyplot.imsave` gives to consecutive labels."""
+    return set(map(tuple, colormaps[colormap](np.linspace(0, 1, n_labels), bytes=True)[:, :3].tolist()))
 
 
 def _find_problem(labels: np.ndarray) -> str:

@@ -6,7 +6,11 @@ for programs, and keep the keys of the methods.
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import compress, product
 
+import numpy as np
+
+from lib.evaluation.comparisons import sign_of
 from lib.evaluation.tables import Row, error_column, group, markdown_table, rename, side_by_side
 from lib.metrics.definitions import ALL_METRICS, REPORTED_METRICS, Metric
 
@@ -22,7 +26,8 @@ MAIN_METRICS = (
     "rim_fraction",
     "explained_variation",
 )
-_N_COMPARED_METRICS = 4  # of these in a table of differences, where each takes three columns
+_N_COMPARED_METRICS = 4  # of these in a table of differences, where each takes four columns
+_N_PAPER_METRICS = 4  # With the method, its seeds and its numbers of superpixels, a table has eight columns.
 
 
 def choose_shown(metrics: Sequence[str], iou: str) -> tuple[list[Metric], list[Metric]]:
@@ -41,6 +46,19 @@ def printed_table(
     hidden = {"pos_scale": None} if has_one_scale else {}
     ordered = side_by_side([{**row, **hidden} for row in rows], {})
     return markdown_table(rename(ordered, titles), shown, **style)
+
+
+def paper_table(means: Sequence[Row], shown: Sequence[Metric], titles: Mapping[str, str]) -> str:
+    """Return a table of at most eight columns, with the best value at each requested number in bold."""
+    has_scales = len(group(means, ("method", "requested"))) < len(means)  # They take a column.
+    shown = shown[: _N_PAPER_METRICS - has_scales]
+    rows = [row | {"seconds": None, "best": []} for row in means]
+    for rivals, metric in product(group(rows, ["requested"]).values(), shown):
+        if len(rivals) > 1 and metric.higher_is_better is not None:
+            values = sign_of(metric) * np.round([row[metric.name] for row in rivals], 4)  # as printed
+            for row in compress(rivals, values == np.fmax.reduce(values)):
+                row["best"].append(metric.name)
+    return printed_table(rows, shown, titles)
 
 
 def summary_lines(dataset: str, means: Sequence[Row], iou: str) -> list[str]:

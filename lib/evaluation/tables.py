@@ -10,7 +10,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,7 @@ RUN = ("method", "requested", "pos_scale")  # These columns identify a run, whic
 COUNT_RANGE = (100, 1000)  # Curves are averaged over this range of measured superpixels.
 _SAME_SPAN = 0.9  # If all curves share this fraction of their counts, their own means are skipped as repeats.
 
+SIGNIFICANCE_LEVEL = 0.05  # A difference is significant if its two-sided p-value is lower.
 DIFFERENCE_TITLE = "Paired differences"
 SAME_COUNT_TITLE = "At the same number of superpixels in each image"
 
@@ -43,6 +44,11 @@ _FORMATS = {"pos_scale": "g", "from": ".1f", "to": ".1f", "n_spixels": ".1f", "n
 def error_column(metric: str) -> str:
     """Return the name of the column with the standard error of a metric."""
     return f"{metric}_error"
+
+
+def deviation_column(metric: str) -> str:
+    """Return the name of the column with the standard deviation of a metric over the seeds."""
+    return f"{metric}_sd"
 
 
 def improved_column(metric: str) -> str:
@@ -206,7 +212,7 @@ def _average_curve(name: str, points: Sequence[Row], low: float, high: float) ->
 
 def side_by_side(runs: Sequence[Row], weights: Mapping[str, str]) -> list[Row]:
     """Sort runs by their requested number, with the base model first, and add the `weights` of each."""
-    named = [{**run, "weights": weights.get(run["method"])} for run in runs]
+    named = [{**run, "weights": None if "seeds" in run else weights.get(run["method"])} for run in runs]
     named.sort(key=lambda run: run["method"].removesuffix("_tracked") != BASE)
     return sorted(named, key=lambda run: run["requested"] or 0)  # Labels from files have no such number.
 
@@ -228,33 +234,60 @@ def markdown_table(
 ) -> str:
     """Return a Markdown table of runs, curves or differences, without empty columns.
 
-    A metric is followed by its standard error and by the samples that improve, if the rows have these.
+    A metric is followed by its standard error, the samples that improve and its p-value, if the rows have
+    these. Means lose their errors if they have "seeds", or if an entry "best" names metrics to print in bold.
     `with_images` adds the number of images, and `is_signed` shows the sign of each metric.
     """
-    titles = {name: name for name in (*_TEXT_COLUMNS, "pos_scale", "from", "to", "requested")}
+    if any("seeds" in row or "best" in row for row in rows):
+        rows = [row if "samples" in row else without_errors(row) for row in rows]
+    titles = {name: name for name in (*_TEXT_COLUMNS, "seeds", "pos_scale", "from", "to", "requested")}
     if with_images:
         titles["images"] = "images"
     titles["n_spixels"] = "measured"
     signed = {"n_spixels", *(metric.name for metric in metrics)} if is_signed else set()
     for metric in metrics:
         titles |= {metric.name: metric.symbol, error_column(metric.name): "±"}
-        titles[improved_column(metric.name)] = _BETTER
+        titles |= {improved_column(metric.name): _BETTER, f"{metric.name}_p": "p"}
     titles["seconds"] = "s/image"
     columns = []
     for name, title in titles.items():
-        cells = [title]
-        for row in rows:
-            value = row.get(name)
-            style = "+" * (name in signed) + _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
-            total = f"/{row.get('samples')}" if title == _BETTER else ""
-            cells.append("" if is_empty(value) else format(value, style) + total)
+        cells = [title, *(_format_cell(row, name, title, is_signed=name in signed) for row in rows)]
         if not any(cells[1:]):
             continue
         width = max(3, *map(len, cells))
         align, end_of_rule = (str.ljust, "-") if name in _TEXT_COLUMNS else (str.rjust, ":")
         cells.insert(1, align(end_of_rule, width, "-"))
         columns.append([align(cell, width) for cell in cells])
-    return "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
+    table = "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
+    return "\n\n".join([table, *_explain_errors(rows)])
+
+
+def _format_cell(row: Row, name: str, title: str, *, is_signed: bool) -> str:
+    value, deviation = row.get(name, math.nan), row.get(deviation_column(name))
+    if is_empty(value):
+        return ""
+    if title == "p":
+        return "<0.001" if value < 0.001 else f"{value:.3f}"
+    style = "+" * is_signed + _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
+    cell = f"{value}/{row['samples']}" if title == _BETTER else format(value, style)
+    if name != "n_spixels" and not is_empty(deviation):
+        cell += f" ± {deviation:{style}}"
+    return f"**{cell}**" if name in row.get("best", ()) else cell
+
+
+def _explain_errors(rows: Sequence[Row]) -> Iterator[str]:
+    """Yield the lines below a table that say what its errors cover."""
+    if any("seeds" in row for row in rows):
+        yield "A mean is followed by its standard deviation over the seeds."
+    if any("samples" in row for row in rows):
+        yield f"The column ± is the standard error. A difference is significant if p < {SIGNIFICANCE_LEVEL}."
+    if single := dict.fromkeys(name for row in rows for name in row.get("one_seed", ())):
+        yield f"The error covers only the images for these methods, which have one seed: {', '.join(single)}"
+
+
+def without_errors(row: Row) -> Row:
+    """Return the means of a run without their standard errors."""
+    return {name: value for name, value in row.items() if name not in map(error_column, WITH_ERRORS)}
 
 
 def write_tables(
@@ -263,20 +296,22 @@ def write_tables(
     rows: list[Row],
     summaries: list[Row],
     weights: Mapping[str, str],
-    comparisons: Sequence[Row] = (),
+    comparisons: Sequence[Row],
+    main_tables: Mapping[str, str],
 ) -> None:
     """Write the scores, times and summaries as CSV, tables in Markdown, and the summaries as JSON.
 
-    `comparisons` are the paired differences, and the means of the runs at the counts of label folders.
+    `comparisons` are the paired differences, and the means of the runs at the counts of label folders. The
+    page of each dataset starts with its entry of `main_tables`.
     """
     metrics = [ALL_METRICS[name] for name in ALL_METRICS if name in record["metrics"] and name != "n_spixels"]
     pair_metrics = {metric.name: metric for metric in metrics if metric.name in PAIR_METRICS}
-    means = [row for row in summaries if not row["video"]]
+    means = [row for row in summaries if not row["video"] and "seed" not in row]
     pages, all_curves = {}, []
     for (dataset,), dataset_rows in group(means, ["dataset"]).items():
         runs = side_by_side(dataset_rows, weights)
         worst = [run | {name: run[f"{name}_worst"] for name in pair_metrics} for run in runs]
-        worst = _without(worst, *map(error_column, WITH_ERRORS))
+        worst = _without(map(without_errors, worst), *map(deviation_column, pair_metrics))
         own, common = average_curves(dataset_rows)
         all_curves += own + common
         videos = [row for row in summaries if row["video"] and row["dataset"] == dataset]
@@ -284,13 +319,13 @@ def write_tables(
         spans = [row["to"] - row["from"] for row in own + common]
         is_alike = bool(common) and min(spans) > _SAME_SPAN * max(spans)
         parts = {
-            "Means": runs,
+            "All metrics": runs,
             "Worst annotation of each image": worst if pair_metrics and has_choice else [],
             "Means over the counts that all curves cover": common,
             "Means over each curve's own part of {} to {}".format(*COUNT_RANGE): [] if is_alike else own,
             "Videos": videos if len(group(videos, ["video"])) > 1 else [],
         }
-        tables = {}
+        tables = {"Means": main_tables[dataset]}
         for title, part in parts.items():
             tables[title] = markdown_table(part, pair_metrics.values() if part is worst else metrics)
         compared = [row for row in comparisons if row["dataset"] == dataset]
@@ -307,7 +342,7 @@ def write_tables(
     write_summary(out_dir, "", record, pages, metrics, summaries, comparisons, curve_means=all_curves)
 
 
-def _without(rows: Sequence[Row], *columns: str) -> list[Row]:
+def _without(rows: Iterable[Row], *columns: str) -> list[Row]:
     """Return rows without some columns."""
     return [{name: value for name, value in row.items() if name not in columns} for row in rows]
 
@@ -337,13 +372,13 @@ def write_summary(
         page += [f"## {title}\n\n{table}" for title, table in tables.items() if table]
     page.append(", ".join(f"{metric.symbol}: {metric.title}" for metric in metrics))
     write_text(out_dir / f"{prefix}summary.md", "\n\n".join(page) + "\n")
-    rows = _without(summaries, *map(error_column, WITH_ERRORS))
-    # The key "base" could be taken for the name of a pretrained model, so such models are named.
-    has_pretrained = any(row.get("model") in SHIPPED_WEIGHTS for row in rows)
-    write_csv(out_dir / f"{prefix}summary.csv", rows if has_pretrained else _without(rows, "model"))
+    rows = list(map(without_errors, summaries))
+    # Seeds name their checkpoints. So do pretrained models, because the key "base" could be taken for one.
+    needs_model = any(row.get("model") in SHIPPED_WEIGHTS or "seed" in row for row in rows)
+    write_csv(out_dir / f"{prefix}summary.csv", rows if needs_model else _without(rows, "model"))
     content = {**record, "summaries": summaries, **more}
     if comparisons:
-        write_csv(out_dir / f"{prefix}comparisons.csv", _without(comparisons, "model"))
+        write_csv(out_dir / f"{prefix}comparisons.csv", _without(comparisons, "model", "one_seed"))
         content["comparisons"] = comparisons
     write_text(out_dir / f"{prefix}results.json", to_json(content, indent=2) + "\n")
 

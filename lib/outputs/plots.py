@@ -23,7 +23,7 @@ _DPI = 110
 _PANEL_INCHES = 3.2  # the width of an image in a sheet
 _TITLE_LENGTH = 32  # Longer titles of a column get a smaller font.
 
-Curve = tuple[Sequence[float], Sequence[float]]  # x and y of its points
+Curve = tuple[Sequence[float], ...]  # x and y of its points, and optionally the standard deviations of y
 
 
 class Panel(NamedTuple):
@@ -42,11 +42,14 @@ def plot_curves(panels: Mapping[str, Mapping[str, Curve]], *, x_label: str, titl
     lines = {}
     for place, (panel, curves) in enumerate(panels.items(), start=1):
         axes: Any = figure.add_subplot(n_rows, n_columns, place)
-        for name, (x, y) in curves.items():
+        for name, (x, y, *deviations) in curves.items():
             idx = names.index(name)
             color, marker = _COLORS[idx % len(_COLORS)], _MARKERS[idx % len(_MARKERS)]
             style = {"color": color, "marker": marker, "linestyle": _DASHES[idx % len(_DASHES)]}
             (lines[name],) = axes.plot(x, y, label=name, **style, **_LINE)
+            if deviations:
+                low, high = np.subtract(y, deviations[0]), np.add(y, deviations[0])
+                axes.fill_between(x, low, high, color=color, alpha=0.2, linewidth=0)
         axes.set_title(panel, fontsize=10, **_LITERAL)
         axes.set_xlabel(x_label)
         axes.grid(color="0.9")

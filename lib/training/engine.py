@@ -47,7 +47,10 @@ def train(run: Training) -> None:
                 if is_new_stage:
                     loader = run.start_loader()
 
-                _take_step(run, compute_losses, run.next_batches(loader))
+                batches = run.next_batches(loader)
+                if run.step == run.first_step or is_new_stage:
+                    progress.unpause()  # The ETA of the bar also omits the loading of the data.
+                _take_step(run, compute_losses, batches)
                 if run.is_backup_due():
                     run.save()
                 progress.update()

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
-from scipy.stats import t
 
-from lib.evaluation.tables import standard_error
+from lib.evaluation.comparisons import p_value
+from lib.evaluation.tables import SIGNIFICANCE_LEVEL, standard_error
 from lib.metrics.definitions import ALL_METRICS
 
 # The baselines, as the log names them: the initial checkpoint of fine-tuning or adapting, and the base model
@@ -17,7 +17,8 @@ START, RGB_ALONE, TRAINING_FREE = "the initial checkpoint", "RGB alone", "the tr
 DEFAULT_MODEL = "the default model"  # the baseline of a base model that is trained from scratch
 DEFAULT_FLOW_MODEL = "fast_flow"  # a further baseline for own videos, unless it is the initial checkpoint
 
-_SIGNIFICANCE_LEVEL = 0.01  # the fraction of the runs without a gain that may pass the one-sided t-test
+# Replacing a checkpoint needs a lower two-sided p-value than this. 1 % of the runs without a gain then pass.
+_REPLACEMENT_LEVEL = 0.02
 _MIN_SAMPLES = 3  # The verdict has a remark if it rests on fewer images or videos.
 
 
@@ -42,12 +43,21 @@ class Gain(NamedTuple):
         return self.is_shown if self.needs_significance else self.mean > 0
 
     @property
-    def is_shown(self) -> bool:
-        """True if the gain is significant in a one-sided t-test."""
+    def p(self) -> float:
+        """The p-value of the paired t-test, as in an evaluation with one seed; NaN for a single image."""
+        return p_value(self.mean, [(self.error, self.n_samples)]) if self.n_samples > 1 else math.nan
+
+    @property
+    def replacement_level(self) -> float:
+        """The p-value below which the gain justifies replacing a checkpoint."""
         # The two halves of `measure_gain` select for each other, so their gains are correlated. In
         # simulations with 3 to 20 validations, up to twice as many runs then pass by chance.
-        level = _SIGNIFICANCE_LEVEL / 2 if self.is_selected else _SIGNIFICANCE_LEVEL
-        return self.n_samples > 1 and self.mean > float(t.isf(level, self.n_samples - 1)) * self.error
+        return _REPLACEMENT_LEVEL / 2 if self.is_selected else _REPLACEMENT_LEVEL
+
+    @property
+    def is_shown(self) -> bool:
+        """True if the gain is certain enough to replace a checkpoint."""
+        return self.mean > 0 and self.p < self.replacement_level
 
     def __str__(self) -> str:
         return f"{self.mean:+z.4f}" + (f" ± {self.error:.4f}" if self.n_samples > 1 else "")
@@ -88,9 +98,16 @@ def describe_gain(
     text = f"gain over {over}: {difference}"
     if gain.mean <= 0:
         return f"no {text}"
-    if not gain.is_shown:
+    if gain.n_samples == 1:
         return f"{text}, not significant"
-    return f"{text}, significant (p < 0.01)" if is_held_out else text
+    test = f"(p = {gain.p:.3g}, threshold {SIGNIFICANCE_LEVEL}, for this seed only)"
+    if gain.p >= SIGNIFICANCE_LEVEL:
+        return f"{text}, not significant {test}"
+    if is_held_out:
+        text += f", significant {test}"
+    if not gain.is_better:
+        text += f"; replacing the initial weights needs p < {gain.replacement_level}"
+    return text
 
 
 def list_doubts(gain: Gain, unit: str, *, is_held_out: bool) -> list[str]:

@@ -90,7 +90,7 @@ def test_the_summary_repeats_no_table(tmp_path):
     }
     run_evaluation([GRID], [EvaluationSet("Set", "set", images)], **options)
     titles = [line for line in (tmp_path / "summary.md").read_text().splitlines() if line.startswith("##")]
-    assert titles == ["## Means", "## Means over the counts that all curves cover"]
+    assert titles == ["## Means", "## All metrics", "## Means over the counts that all curves cover"]
 
 
 def test_boundaries_are_visible_in_print():

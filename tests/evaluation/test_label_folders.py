@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from matplotlib.image import imsave
 from PIL import Image
 from skimage.segmentation import mark_boundaries
 
@@ -14,7 +15,8 @@ import eval_base_model
 from helpers import fails_with, make_quadrants
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
-from lib.evaluation.label_folders import LabelFolder
+from lib.evaluation.label_folders import LabelFolder, check_superpixels
+from lib.files.ground_truth.label_maps import read_label_map
 from lib.metrics import score_label_maps
 from lib.runtime.errors import InputError
 from lib.segmenter import Segmenter
@@ -183,3 +185,14 @@ def test_a_label_map_in_random_colors_is_not_an_overlay(tmp_path, bsds_root):
     colors = np.random.default_rng(0).integers(256, size=(345, 3), dtype=np.uint8)
     Image.fromarray(colors[GRID]).save(tmp_path / "100.png")
     assert LabelFolder("theirs", tmp_path, BSDSDataset(bsds_root, "train")).counts == {"100": 345}
+
+
+@pytest.mark.parametrize(
+    ("colormap", "n_labels", "is_merged"),
+    [("viridis", 600, True), ("gray", 300, True), ("tab20", 30, True), ("viridis", 60, False)],
+)
+def test_labels_that_a_colormap_has_merged_are_rejected(colormap, n_labels, is_merged, tmp_path):
+    file = tmp_path / "labels.png"
+    imsave(file, np.arange(n_labels).reshape(-1, 10).repeat(3, 0).repeat(3, 1), cmap=colormap)
+    with pytest.raises(InputError, match="colors of a colormap") if is_merged else nullcontext():
+        check_superpixels(read_label_map(file), file)
