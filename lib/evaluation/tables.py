@@ -282,7 +282,7 @@ def _explain_errors(rows: Sequence[Row]) -> Iterator[str]:
     if any("samples" in row for row in rows):
         yield f"The column ± is the standard error. A difference is significant if p < {SIGNIFICANCE_LEVEL}."
     if single := dict.fromkeys(name for row in rows for name in row.get("one_seed", ())):
-        yield f"The error covers only the images for these methods, which have one seed: {', '.join(single)}"
+        yield f"The error covers only the images for these methods, which have one seed: {'; '.join(single)}"
 
 
 def without_errors(row: Row) -> Row:

@@ -18,6 +18,7 @@ from lib.evaluation.methods import EXTRA_SLIC, TUNED_SLIC, Setting
 from lib.metrics import score_label_maps
 from lib.training.build_models import build_channel_composite
 from programs import REPO_ROOT
+from scenes import ASTRONAUT
 
 
 @pytest.fixture
@@ -31,16 +32,16 @@ def _small_scenes(tmp_path, monkeypatch):
 
 def test_slic_follows_a_channel_in_any_unit_and_despite_holes():
     rng = np.random.default_rng(0)
-    image_rgb = rng.integers(100, 140, (60, 90, 3), np.uint8)
+    image_rgb = ASTRONAUT[:60, :90]
     mask = np.hypot(*(np.indices((60, 90)) - [[[27]], [[40]]])) < 19
     depth = np.where(rng.random(mask.shape) < 0.05, np.nan, 3.0 - mask)[..., None]
 
     def segment(method, extra):
-        return method.segment(SegmentedImage("disk", image_rgb, [], extra), [Setting(12)])[0]
+        return method.segment(SegmentedImage("disk", image_rgb, [], extra), [Setting(30)])[0]
 
     on_rgb, on_depth = segment(TUNED_SLIC, depth), segment(EXTRA_SLIC, depth)
     scores = score_label_maps([on_rgb, on_depth], image_rgb, [mask.astype(np.int32)], ["asa"])
-    assert scores[0].pairs[0]["asa"] < 0.95 < 0.99 < scores[1].pairs[0]["asa"]
+    assert scores[0].pairs[0]["asa"] < 0.9 < 0.98 < scores[1].pairs[0]["asa"]
     assert np.array_equal(segment(EXTRA_SLIC, 1024 * depth), on_depth)
     for value in (7.0, np.nan):
         assert np.mean(segment(EXTRA_SLIC, np.full_like(depth, value)) == on_rgb) > 0.99

@@ -5,10 +5,15 @@ import shlex
 import shutil
 
 import pytest
+import torch
 
-from lib.checkpoints.weights import read_checkpoint
+from lib.checkpoints.weights import load_model, read_checkpoint
+from lib.training import tasks
+from lib.training.build_models import build_channel_composite
+from lib.training.recipe import Recipe
 from lib.training.run_folder import read_log
 from programs import REPO_ROOT, run_python
+from scenes import make_scenes
 
 PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")
 SHORT = "--train_iter 1 --batchsize 1 --crop_size 48 --nspix 4 --val_nspix 6 --nworkers 0 --device cpu"
@@ -22,6 +27,16 @@ def apply_diff(diff, root):
         assert code.count(context) == 1, context
         edited = "\n".join(line[1:] for line in hunk.splitlines())
         (root / name).write_text(code.replace(context, edited), "utf-8")
+
+
+@pytest.mark.parametrize("weight", [0, 1])
+def test_a_listed_weight_asks_for_the_raw_channels(weight, monkeypatch):
+    monkeypatch.setattr(tasks, "EXTRA_WEIGHTS", ["reconstruction_weight"])
+    model, scales, *_ = build_channel_composite(load_model("fast"), 1)
+    recipe, autocast = Recipe(reconstruction_weight=weight), torch.autocast("cpu", enabled=False)
+    crop = tasks.FusionTask(model, scales, recipe, autocast).crops(make_scenes("depth", 1))[0]
+    assert ("extra" in crop) == bool(weight)
+    assert [key for key in crop if f"`{key}`" not in PAGE] == []
 
 
 @pytest.mark.integration
