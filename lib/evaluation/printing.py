@@ -52,7 +52,7 @@ def paper_table(means: Sequence[Row], shown: Sequence[Metric], titles: Mapping[s
     """Return a table of at most eight columns, with the best value at each requested number in bold."""
     has_scales = len(group(means, ("method", "requested"))) < len(means)  # They take a column.
     shown = shown[: _N_PAPER_METRICS - has_scales]
-    rows = [row | {"seconds": None, "best": []} for row in means]
+    rows: list[Row] = [row | {"seconds": None, "best": []} for row in means]
     for rivals, metric in product(group(rows, ["requested"]).values(), shown):
         if len(rivals) > 1 and metric.higher_is_better is not None:
             values = sign_of(metric) * np.round([row[metric.name] for row in rivals], 4)  # as printed
