@@ -93,11 +93,35 @@ def test_video_that_starts_late_is_complete(av, tmp_path, name, codec):
     assert len(open_video(write_video(av, tmp_path / name, GREYS, times=range(50, 90), codec=codec))) == 40
 
 
-def test_truncated_avi_file_is_rejected(av, tmp_path):
-    path = write_video(av, tmp_path / "a.avi", np.random.default_rng(0).integers(0, 256, (9, 64, 96, 3)))
-    path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
-    with pytest.raises(InputError, match="is truncated after"):
-        open_video(path)
+@pytest.mark.parametrize(
+    ("name", "codec", "options"),
+    [
+        ("a.avi", "libx264", {}),
+        ("a.mkv", "libx264", {}),
+        ("a.flv", "libx264", {}),
+        ("a.mp4", "libx264", {"movflags": "faststart"}),
+        ("a.mp4", "libx264", {"movflags": "frag_keyframe+empty_moov"}),
+        ("a.ivf", "libvpx", {}),
+        ("a.wmv", "wmv2", {}),
+    ],
+)
+def test_a_truncated_file_is_rejected(av, tmp_path, name, codec, options):
+    frames = np.random.default_rng(0).integers(0, 256, (60, 32, 48, 3))
+    path = write_video(av, tmp_path / name, frames, shape=(32, 48), codec=codec)
+    if options:
+        path = copy_packets(av, path, tmp_path / f"copy_{name}", start=0, **options)
+    assert len(open_video(path)) == 60
+    content = path.read_bytes()
+    for fraction in (0.5, 0.96):
+        path.write_bytes(content[: int(fraction * len(content))])
+        with pytest.raises(InputError, match="is truncated after"):
+            open_video(path)
+
+
+def test_a_live_recording_states_no_length(av, tmp_path):
+    path = write_video(av, tmp_path / "live.mkv", GREYS)
+    overwrite(path, b"\x18\x53\x80\x67", 0, ">Q", 2**57 - 1)  # The size of the segment is unknown.
+    assert len(open_video(path)) == 40
 
 
 GAPS = [0, 1, 2, 3, 10, 11, 12, 13, 14, 40]
