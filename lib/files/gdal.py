@@ -38,8 +38,9 @@ _DRIVERS = {
     b"\x89P": "PNG",
 }
 
-# TIFF tags: scale, tie points and matrix of the transform, and keys, numbers and texts of the CRS.
-GEO_TAGS = (33550, 33922, 34264, 34735, 34736, 34737)
+RPC_TAG = 50844  # the rational polynomial coefficients of a satellite
+# TIFF tags: scale, tie points and matrix of the transform, keys, numbers and texts of the CRS, and RPCs.
+GEO_TAGS = (33550, 33922, 34264, 34735, 34736, 34737, RPC_TAG)
 NODATA_TAG = 42113  # as GDAL writes it
 ORIENTATION_TAG = 274
 
@@ -86,14 +87,14 @@ def read_by_gdal(
     """Read a TIFF file with a georeference, nodata or a mask; None for others, and without rasterio."""
     if find_spec("rasterio") is None:
         if any(tag in tags for tag in GEO_TAGS):
-            text = "%s has a georeference, which is ignored in all such files; to use it: %s"
+            text = "%s has a georeference, which is only copied to TIFF outputs; to use it: %s"
             log_once(logger, "no rasterio", text, path, HOW_TO_INSTALL)
         return None
     try:
         file = import_rasterio().open(path, driver="GTiff")
     except OSError as error:
         if "missing codec" in str(error):
-            text = "GDAL lacks the codec of %s, so the georeference of such files is ignored; use Deflate"
+            text = "GDAL lacks the codec of %s, so such georeferences are only copied; use Deflate"
             log_once(logger, "missing codec", text, path)
         return None
     with file:
@@ -103,8 +104,13 @@ def read_by_gdal(
         if not is_georeferenced and not any(of_band.isdisjoint({"all_valid", "alpha"}) for of_band in flags):
             return None
         stored = _read_all(file, window) if whole else read_colors(file, bands, window)
-        orientation = None if is_georeferenced else tags.valueof(ORIENTATION_TAG)
+        orientation = None if is_georeferenced else orientation_of(tags)
         return stored._replace(pixels=turn(stored.pixels, orientation))
+
+
+def orientation_of(tags: TiffTags) -> int | None:
+    """Return how a TIFF page is turned. A georeference describes the stored pixels, so they stay."""
+    return None if any(code in tags for code in GEO_TAGS) else tags.valueof(ORIENTATION_TAG)
 
 
 def read_pages(path: Path, pages: Sequence[int], window: Region) -> np.ndarray:
@@ -201,9 +207,7 @@ def open_raster(path: Path) -> Iterator[DatasetReader]:
 
 def georeference_of(file: DatasetReader) -> Georeference:
     if file.gcps[0]:
-        text = (
-            "%s is georeferenced only by ground control points, which are ignored; convert it with gdalwarp"
-        )
+        text = "%s has only ground control points, so polygons and areas are in pixels; gdalwarp converts it"
         log_once(logger, "control points", text, file.name)
     return Georeference(file.crs.to_wkt() if file.crs else None, tuple(file.transform)[:6])
 

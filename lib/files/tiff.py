@@ -13,8 +13,8 @@ from tifffile import PHOTOMETRIC, TiffFile, TiffPage, TiffPageSeries
 from lib.files import pillow
 from lib.files.gdal import (
     NODATA_TAG,
-    ORIENTATION_TAG,
     merge_band_masks,
+    orientation_of,
     read_by_gdal,
     read_converted,
     read_georeference,
@@ -89,7 +89,7 @@ def read(
                 stored = stored.with_bands(bands)
             elif not whole:
                 stored = choose_default_bands(page, stored)
-            stored = stored._replace(pixels=turn(stored.pixels, page.tags.valueof(ORIENTATION_TAG)))
+            stored = stored._replace(pixels=turn(stored.pixels, orientation_of(page.tags)))
             stored = stored if whole or stack else _mask_nodata(stored, page)
         if is_default:
             warn_of_unused_bands(path, n_alike if has_pages_as_bands else page.samplesperpixel, stored)
@@ -154,7 +154,7 @@ def has_windows(path: Path) -> bool:
 def read_header(path: Path) -> tuple[tuple[int, int], int | None]:
     """Read the height and width in pixels of a TIFF file as it is stored, and how `read` turns it."""
     with TiffFile(path) as tiff:
-        orientation = tiff.pages.first.tags.valueof(ORIENTATION_TAG)
+        orientation = orientation_of(tiff.pages.first.tags)
         if orientation not in (None, 1) and read_georeference(path).is_georeferenced:
             orientation = None
         return _shape_of(tiff), orientation
@@ -234,7 +234,7 @@ def _mask_nodata(stored: StoredImage, page: TiffPage) -> StoredImage:
     pixels = np.array(stored.pixels)
     values = pixels[..., :-1] if stored.has_opacity else pixels
     if page.photometric == PHOTOMETRIC.PALETTE and not has_lookup_table(page):
-        values = turn(page.asarray()[..., None], page.tags.valueof(ORIENTATION_TAG))
+        values = turn(page.asarray()[..., None], orientation_of(page.tags))
     with np.errstate(over="ignore"):
         is_empty = values.astype(np.float32) == np.float32(nodata)
     is_masked = merge_band_masks(values, is_empty, is_color=float(nodata) == 0)

@@ -10,10 +10,11 @@ from PIL import Image
 from helpers import write_geotiff
 from lib.datasets.channels import ChannelFiles
 from lib.files import gdal
-from lib.files.gdal import PIXELS, Georeference, check_same_grid, is_geotiff, read_georeference
-from lib.files.geotiff import to_label_geotiff
+from lib.files.gdal import PIXELS, check_same_grid, is_geotiff, read_georeference
+from lib.files.geotiff import read_geo_tags, write_label_geotiff
 from lib.files.images import ImageReader, read_image_shape, read_mask
 from lib.files.values import read_bands, read_values
+from lib.outputs.writing import write_labels
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
@@ -132,8 +133,11 @@ def test_a_mask_inside_a_file(path):
     assert read_georeference(path) == PIXELS
 
 
+@pytest.mark.parametrize("has_rasterio", [False, True])
 @pytest.mark.parametrize("is_georeferenced", [False, True])
-def test_only_images_without_a_georeference_are_turned(path, is_georeferenced):
+def test_only_images_without_a_georeference_are_turned(path, monkeypatch, is_georeferenced, has_rasterio):
+    if not has_rasterio:
+        monkeypatch.setitem(sys.modules, "rasterio", None)
     tags = [(274, "H", 1, 6, True), (42113, "s", 0, "7", True)]  # orientation and nodata
     geo_tags = [(33550, "d", 3, (10, 10, 0), True), (33922, "d", 6, (0, 0, 0, 500_000, 4_600_000, 0), True)]
     tifffile.imwrite(path, make_bands(1, np.uint8)[..., 0], extratags=tags + geo_tags * is_georeferenced)
@@ -175,10 +179,43 @@ def test_without_rasterio(path, monkeypatch, caplog):
         np.testing.assert_array_equal(image.colors[..., 0], values[..., 0])
     np.testing.assert_array_equal(image.has_data, values[..., 0] != 3)
     (message,) = caplog.messages
-    assert "a.tif has a georeference, which is ignored" in message
+    assert "a.tif has a georeference, which is only copied" in message
     assert message.endswith("pip install rasterio pyogrio")
     with pytest.raises(InputError, match="need rasterio: pip install rasterio pyogrio"):
-        to_label_geotiff(np.zeros((2, 3), int))
+        gdal.import_rasterio()
+
+
+CORNERS = [rasterio.control.GroundControlPoint(y, x, 10 * x, -10 * y) for y in (0, 20) for x in (0, 31)]
+RPCS = rasterio.rpc.RPC(0, 1, 48, 1, [1] * 20, [2] * 20, 10, 10, 9, 1, [3] * 20, [4] * 20, 15, 15)
+
+
+def read_location(path):
+    with rasterio.open(path) as file:
+        points = [(point.row, point.col, point.x, point.y) for point in file.gcps[0]]
+        return file.shape, file.crs, file.transform, points, file.gcps[1], file.rpcs and file.rpcs.to_dict()
+
+
+@pytest.mark.parametrize("has_rasterio", [False, True])
+@pytest.mark.parametrize(
+    "location",
+    [
+        UTM,
+        UTM | {"endianness": "big"},
+        UTM | {"rpcs": RPCS},
+        {"crs": "+proj=laea +lat_0=12 +lon_0=7", "transform": TURNED},
+        {"crs": "EPSG:32633", "gcps": CORNERS},
+        {"rpcs": RPCS},
+    ],
+)
+def test_labels_keep_the_location_of_their_image(path, tmp_path, monkeypatch, location, has_rasterio):
+    write_geotiff(path, make_bands(1, np.uint8), **location)
+    if not has_rasterio:
+        monkeypatch.setitem(sys.modules, "rasterio", None)
+    write_labels(np.ones(SHAPE, np.int32), path, "fast", tmp_path / "labels.tif", {1: (200, 10, 0)})
+    monkeypatch.undo()
+    assert read_location(tmp_path / "labels.tif") == read_location(path)
+    with rasterio.open(tmp_path / "labels.tif") as file:
+        assert file.colormap(1)[1] == (200, 10, 0, 255)
 
 
 def test_damaged_and_complex_files_are_named(path):
@@ -195,8 +232,8 @@ def test_damaged_and_complex_files_are_named(path):
 def test_label_maps(largest, dtype, path):
     labels = np.full(SHAPE, -1, dtype=np.int32)
     labels[3:, 4:] = largest
-    georeference = Georeference(rasterio.CRS.from_epsg(2056).to_wkt(), tuple(TURNED)[:6])
-    path.write_bytes(to_label_geotiff(labels, georeference))
+    write_geotiff(path, make_bands(1, np.uint8), crs="EPSG:2056", transform=TURNED)
+    write_label_geotiff(path, labels, read_geo_tags(path))
     with rasterio.open(path) as file:
         assert (file.dtypes, file.nodata) == ((dtype,), np.iinfo(dtype).max)
         assert (file.crs, file.transform) == (rasterio.CRS.from_epsg(2056), TURNED)

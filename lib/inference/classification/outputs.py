@@ -13,7 +13,7 @@ from tqdm import tqdm
 
 from lib.files.areas import read_pixel_areas
 from lib.files.atomic import remove_leftovers
-from lib.files.gdal import is_geotiff
+from lib.files.geotiff import read_geo_tags
 from lib.files.ground_truth.legends import BACKGROUND
 from lib.files.images import ImageReader
 from lib.files.protection import Output, Stage, replace_together
@@ -187,7 +187,7 @@ def _write_files(
     overlay = draw_label_colors(image_rgb, tinted, numbers)
     overlay = draw_boundaries(overlay, objects, color=(255, 255, 255), width=1)
     overlay = draw_legend(overlay, {classes.names[idx]: colors[idx] for idx in classes.foreground})
-    is_tiff = image.has_nodata or is_geotiff(job.image) or max(classes.values) > MAX_PNG_LABEL
+    is_tiff = image.has_nodata or bool(read_geo_tags(job.image)) or max(classes.values) > MAX_PNG_LABEL
     mask = np.array([*classes.values, OUTSIDE if is_tiff else BACKGROUND], np.int32)[indices]
     name = job.overlay.relative_to(out_dir / "overlays")
     if outlines := job.files.outlines:  # They come first, because only they can be rejected.

@@ -1,6 +1,5 @@
 """Write the label map, the overlay and the polygons of an image in tiles, a few rows at a time."""
 
-import io
 import math
 import zlib
 from collections.abc import Callable, Iterable, Sequence
@@ -15,8 +14,8 @@ import tifffile
 from dask import delayed
 
 from lib.datasets.sources import Sources, read_inputs
-from lib.files.gdal import GEO_TAGS, NODATA_TAG, is_geotiff
-from lib.files.geotiff import choose_label_type, to_label_geotiff
+from lib.files.gdal import NODATA_TAG
+from lib.files.geotiff import choose_label_type, read_geo_tags
 from lib.files.images import read_upright_georeference
 from lib.files.seals import BLANK_SEAL
 from lib.inference.tiles.grid import TileLabels, assemble, overlapping, relative_to, widen
@@ -63,7 +62,7 @@ class TiledResult:
 
 def write_tiled_labels(result: TiledResult, model_name: str, scheduler: Scheduler, to: Path) -> None:
     """Write a label TIFF with the data type, the nodata value and the georeference of `write_outputs`."""
-    dtype, tags = np.dtype(np.int32), _read_geo_tags(result.file)
+    dtype, tags = np.dtype(np.int32), read_geo_tags(result.file)
     if tags:
         dtype = choose_label_type(result.n_spixels)
         tags.append((NODATA_TAG, "s", 0, str(np.iinfo(dtype).max)))
@@ -84,7 +83,7 @@ def write_tiled_overlay(
         region = widen(strip, width + 1, result.shape)  # Boundaries and their shades reach this far.
         drawing = style._replace(width=width), result.plan_showing(region), overlapping(region, result.tiles)
         tasks.append(delayed(_encode_overlay)(strip, region, *drawing))
-    strips, tags = scheduler.stream(tasks, "writing the overlay"), _read_geo_tags(result.file)
+    strips, tags = scheduler.stream(tasks, "writing the overlay"), read_geo_tags(result.file)
     if profile := find_profile(result.file, result.sources.reader):
         tags.append((_ICC_TAG, tifffile.DATATYPE.UNDEFINED, len(profile), profile))
     _write_tiff(to, strips, (*result.shape, 3), np.dtype(np.uint8), extratags=tags, photometric="rgb")
@@ -184,12 +183,3 @@ def _write_tiff(
         metadata=None,
         **tags,
     )
-
-
-def _read_geo_tags(image: Path) -> list[tuple[Any, ...]]:
-    """Return the TIFF tags in which GDAL stores the georeference of an image, if it has one."""
-    if not is_geotiff(image):
-        return []
-    example = to_label_geotiff(np.zeros((1, 1), np.int32), read_upright_georeference(image))
-    with tifffile.TiffFile(io.BytesIO(example)) as file:
-        return [tag.astuple() for tag in file.pages.first.tags if tag.code in GEO_TAGS]

@@ -13,7 +13,7 @@ import inference_base_model
 from lib.cli.inference import parse_inference_args
 from lib.datasets.channels import find_channels
 from lib.datasets.folder import FolderDataset
-from lib.files.geotiff import to_label_geotiff
+from lib.files.geotiff import write_label_geotiff
 from lib.files.ground_truth.labels import find_labels
 from lib.files.marks import mark_of, read_mark
 from lib.inference.jobs import plan_jobs
@@ -150,7 +150,7 @@ def test_the_mark_of_a_large_geotiff_file(tmp_path):
     """GDAL puts it behind the offsets of all strips."""
     pytest.importorskip("rasterio", reason="needs rasterio")
     labels = np.random.default_rng(0).integers(-1, 900, (800, 900)).astype(np.int32)
-    (tmp_path / "a.tif").write_bytes(to_label_geotiff(labels))
+    write_label_geotiff(tmp_path / "a.tif", labels)
     assert read_mark(tmp_path / "a.tif") == mark_of(labels)
 
 
