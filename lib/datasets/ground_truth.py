@@ -10,7 +10,7 @@ from skimage.measure import label
 
 from lib.datasets.base import FileDataset, check_image
 from lib.datasets.folder import FolderDataset
-from lib.datasets.scribbles import Verdict, judge_annotation
+from lib.datasets.scribbles import is_scribbled
 from lib.files.ground_truth.meaning import UNUSED_LABEL
 from lib.files.images import is_image, read_image_shape
 from lib.runtime.defaults import VOID
@@ -65,45 +65,40 @@ def check_objects(dataset: FileDataset, name: str, *, is_resumed: bool = False, 
         logger.warning("%s", text)
 
 
-def check_scribbles(*datasets: FolderDataset, tolerated: Verdict = Verdict.DOUBTFUL) -> None:
+def check_scribbles(*datasets: FolderDataset) -> None:
     """Raise an InputError if the ground truth is strokes or sample polygons on a label that is not void.
 
-    Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries. If the
-    two cannot be told apart, and that verdict is `tolerated`, a warning is logged.
+    Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries.
     """
     if any(each.ignore_label in (0, UNUSED_LABEL) or each.background is not None for each in datasets):
         return
-    judged = []  # the verdict, the name and the background of the images with objects
+    n_judged, scribbled = 0, []  # the name and the background of such images, and whether they have void
     for dataset in datasets:
         for idx in _sample_indices(dataset):
             # Most masks pass by the image alone, so the flow and the extra channels are read later.
             image = dataset.read(dataset.image_files[idx], dataset.label_files[idx])
-            is_sparse = dataset.ignore_label is not None and np.mean(image.annotations[0] == VOID) > 1 / 2
-            if _has_two_labels(image.annotations[0]) and not is_sparse:
-                background, is_object = _find_objects(image.annotations[0])
-                verdict = judge_annotation(image, background, is_object)
-                if verdict != Verdict.COMPLETE and dataset.extras:
-                    verdict = judge_annotation(dataset[idx], background, is_object)
-                judged.append((verdict, image.name, background))
-    if not judged:
+            labels = image.annotations[0]
+            may_be_sparse = dataset.ignore_label is not None or dataset.decision.is_255_void
+            if _has_two_labels(labels) and not (may_be_sparse and np.mean(labels == VOID) > 1 / 2):
+                n_judged += 1
+                background, is_object = _find_objects(labels)
+                if is_scribbled(image, background, is_object) and (
+                    not dataset.extras or is_scribbled(dataset[idx], background, is_object)
+                ):
+                    scribbled.append((image.name, background, VOID in labels))
+    if len(scribbled) <= _MAX_SCRIBBLED_FRACTION * n_judged:
         return
 
-    # The dataset gets the worst verdict that more than the tolerated fraction of its images reach.
-    judged.sort(key=lambda each: each[0], reverse=True)
-    verdict, *_ = judged[int(_MAX_SCRIBBLED_FRACTION * len(judged))]
-    _, name, unlabeled = judged[0]
+    name, unlabeled, has_void = scribbled[0]
     text = (
         f"the ground truth of {name} looks like scribbles or sample polygons, which do not reach the "
         f"boundaries of the objects; if the label {unlabeled} means unlabeled, give `ignore_label` "
         f"{unlabeled}; if the masks are complete, give it the unused label {UNUSED_LABEL}"
     )
-    if datasets[0].ignore_label is not None:
+    if has_void:
         text += f" and store their void pixels as {UNUSED_LABEL} in TIFF or NPY files"
         text += f", or in training and evaluation add `background` {unlabeled}"
-    if verdict > tolerated:
-        raise InputError(text)
-    if verdict == Verdict.DOUBTFUL:
-        logger.warning("%s", text)
+    raise InputError(text)
 
 
 def survey_objects(datasets: Mapping[str, FileDataset]) -> float:

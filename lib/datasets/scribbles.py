@@ -1,7 +1,6 @@
 """Recognize strokes and sample polygons, which do not reach the boundaries of their objects."""
 
 import math
-from enum import IntEnum
 from functools import reduce
 
 import numpy as np
@@ -23,32 +22,22 @@ _MIN_EDGE_RATIO = 1.1
 # limits miss samples in textures, and higher ones reject loose outlines of whole objects.
 _MAX_CONTRAST, _MAX_PLACED_CONTRAST = 0.2, 0.5
 _MAX_PLACED_RATIO = 0.85  # of the gradient on such outlines to that nearby, or of their spread to the image's
-# A shape above this fraction of the image is a whole object, perhaps a camouflaged one, unless its colors
-# have less than this fraction of the spread of the image.
-_MAX_SAMPLE_AREA, _MAX_LARGE_SPREAD = 0.1, 0.3
 _REACH = 7  # pixels from an outline that count as its surroundings
 
 
-class Verdict(IntEnum):
-    """What an annotation looks like, in the order of rising suspicion."""
-
-    COMPLETE = 0
-    DOUBTFUL = 1  # sample polygons, or complete masks of camouflaged objects
-    SCRIBBLED = 2
-
-
-def judge_annotation(image: SegmentedImage, background: int, is_object: np.ndarray) -> Verdict:
-    """Judge the first annotation of an image. It is complete if the image or the extra channels show that."""
+def is_scribbled(image: SegmentedImage, background: int, is_object: np.ndarray) -> bool:
+    """Return True if neither the image nor its extra channels show that the first annotation is complete."""
     labels = image.annotations[0]
-    verdict = _judge(labels, is_object, labels == background, image.image_rgb)
-    if verdict == Verdict.COMPLETE or image.extra is None:
-        return verdict
-    return min(verdict, _judge(labels, is_object, labels == background, fill_holes(image.extra)))
+    if not _ignores_edges(labels, is_object, labels == background, image.image_rgb):
+        return False
+    return image.extra is None or _ignores_edges(
+        labels, is_object, labels == background, fill_holes(image.extra)
+    )
 
 
-def _judge(
+def _ignores_edges(
     labels: np.ndarray, is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray
-) -> Verdict:
+) -> bool:
     """Look for strokes or polygons whose outlines ignore the edges of channels (H, W, C).
 
     Vessels, roads and small cells are sparse and thin too, but their outlines lie on edges.
@@ -56,28 +45,20 @@ def _judge(
     window = _find_surroundings(is_object)
     edge_ratio = _edge_ratio(is_object[window], is_background[window], channels[window])
     if edge_ratio > _MIN_EDGE_RATIO:
-        return Verdict.COMPLETE
+        return False
     if _are_strokes(is_object):
-        return Verdict.SCRIBBLED
+        return True
     # Coarse masks of roads ignore edges too. Unlike samples, nearly all of them run out of the image.
     if 10 * clear_border(is_object).sum() < is_object.sum():
-        return Verdict.COMPLETE
+        return False
 
     planes = np.moveaxis(channels, 2, 0).astype(np.float32, order="C")
-    image_means, image_spreads = planes.mean(axis=(1, 2)), planes.std(axis=(1, 2))
+    image_spreads = planes.std(axis=(1, 2))
     planes, shapes = planes[:, *window], label(np.where(is_object, labels, VOID)[window], background=VOID)
     areas = np.bincount(shapes[shapes > 0])
     max_spread = math.inf if edge_ratio < _MAX_PLACED_RATIO else _MAX_PLACED_RATIO * image_spreads.sum()
     is_alike = _resemble_surroundings(shapes, is_background[window], planes, max_spread)
-    if 2 * areas[is_alike].sum() <= areas.sum():
-        return Verdict.COMPLETE
-
-    # A sample stands for an area that differs from others. A large shape must also be homogeneous.
-    means, spreads = _measure_shapes(planes, shapes, len(areas))
-    is_distinct = (np.abs(means - image_means) > _MAX_PLACED_CONTRAST * spreads).any(axis=1)
-    is_homogeneous = spreads.sum(axis=1) < _MAX_LARGE_SPREAD * image_spreads.sum()
-    is_sample = is_alike & is_distinct & (is_homogeneous | (areas < _MAX_SAMPLE_AREA * labels.size))
-    return Verdict.SCRIBBLED if 2 * areas[is_sample].sum() > areas.sum() else Verdict.DOUBTFUL
+    return bool(2 * areas[is_alike].sum() > areas.sum())
 
 
 def _find_surroundings(is_object: np.ndarray) -> tuple[slice, ...]:

@@ -46,9 +46,39 @@ def test_thin_objects_are_ground_truth(tmp_path, width):
 
 
 def test_void_band_around_objects_is_not_an_edge_map(tmp_path):
-    labels = np.where(EDGES, 255, SEGMENTS)
-    (image,) = FolderDataset(write_dataset(tmp_path, IMAGE, labels))
-    np.testing.assert_array_equal(image.annotations[0], labels)
+    (image,) = FolderDataset(write_dataset(tmp_path, IMAGE, np.where(EDGES, 255, SEGMENTS)))
+    np.testing.assert_array_equal(image.annotations[0], np.where(EDGES, -1, SEGMENTS))
+
+
+@pytest.mark.parametrize(
+    ("usual", "rare", "options", "is_void"),
+    [
+        ([0, 1, 255], [0, 255], {}, True),
+        ([0, 7, 18], [7, 255], {}, True),
+        ([0, 1], [0, 1, 255], {}, True),
+        ([0, 1, 255], [0, 1, 255], {"ignore_label": -1}, False),
+        ([0, 255], [0, 255], {}, False),
+        ([0, 1], [0, 255], {}, False),
+        ([0, 128, 255], [0, 255], {}, False),
+        ([0, 1, 2], [1, 254, 255], {}, False),
+    ],
+)
+def test_255_is_void_among_small_class_numbers(tmp_path, caplog, usual, rare, options, is_void):
+    for folder in ("images", "masks"):
+        (tmp_path / folder).mkdir()
+    for idx in range(14):  # The second mask is not in the sample that decides.
+        values = np.uint8(rare if idx == 1 else usual)
+        Image.fromarray(values[COLS * len(values) // COLS.shape[1]]).save(tmp_path / f"masks/{idx:02}.png")
+        Image.fromarray(np.uint8(IMAGE)).save(tmp_path / f"images/{idx:02}.png")
+    with caplog.at_level("INFO"):
+        labels = FolderDataset(tmp_path, **options)[1].annotations[0]
+    assert labels[0, -1] == (-1 if is_void else 255)
+    assert not is_void or "255 is void" in caplog.text
+
+
+def test_a_stated_background_is_not_void(tmp_path):
+    write_dataset(tmp_path, IMAGE, np.uint8([1, 2, 255])[COLS * 3 // COLS.shape[1]])
+    assert FolderDataset(tmp_path, background=[255])[0].annotations[0][0, -1] == 0
 
 
 def test_field_of_view_is_ground_truth_only_if_it_is_named(tmp_path):
@@ -67,8 +97,8 @@ def test_a_coarse_road_is_not_a_sample_polygon(tmp_path, caplog, columns, is_dou
     check_scribbles(FolderDataset(tmp_path, ignore_label=-1))
     assert "sample polygons" not in caplog.text
     assert "no effect" not in caplog.text
-    check_scribbles(FolderDataset(tmp_path))
-    assert caplog.text.count("sample polygons") == is_doubtful
+    with pytest.raises(InputError, match="sample polygons") if is_doubtful else nullcontext():
+        check_scribbles(FolderDataset(tmp_path))
 
 
 def test_large_textured_samples_stop_the_classifier(tmp_path, capsys, monkeypatch):
@@ -159,11 +189,12 @@ def test_a_loose_outline_is_not_a_sample_polygon(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("has_two_areas", [False, True])
-def test_a_large_shape_is_a_sample_only_in_an_area_that_stands_out(tmp_path, has_two_areas):
+def test_a_large_shape_without_edges_may_be_a_sample(tmp_path, has_two_areas):
     rows, cols = np.indices((64, 128))
     image = (
         np.random.default_rng(0).normal(80, 6, (64, 128, 3)) + 120 * has_two_areas * (cols > 64)[..., None]
     )
     dataset = FolderDataset(write_dataset(tmp_path, image, 1 * (np.hypot(rows - 32, cols - 30) < 20)))
-    with pytest.raises(InputError, match="sample polygons") if has_two_areas else nullcontext():
+    with pytest.raises(InputError, match="sample polygons"):
         check_scribbles(dataset)
+    check_scribbles(FolderDataset(tmp_path, ignore_label=-1))

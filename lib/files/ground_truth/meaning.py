@@ -43,6 +43,7 @@ from lib.files.ground_truth.qupath import find_roles
 from lib.files.ground_truth.stored_labels import Key, Shape, StoredLabels
 from lib.files.ground_truth.vector_files import VectorFile
 from lib.files.images import read_image_shape
+from lib.files.marks import KEYFRAME, has_mark, is_propagated
 from lib.runtime.errors import InputError, count_text, size_text
 from lib.runtime.notices import log_once
 
@@ -52,12 +53,13 @@ Label = LabelMapFile | DrawnImage | VectorFile
 Labelled = dict[Path, list[Label]]  # This maps each image to its labels.
 
 NO_FIELD = "none"  # As `class_field`, it gives all shapes one class.
-UNUSED_LABEL = -1  # As `ignore_label`, it states that the masks are complete.
+UNUSED_LABEL = -1  # As `ignore_label`, it states that the masks are complete, and that 255 is a class.
 
 _N_SAMPLED = 12  # images whose files show the void and the frames of a dataset, so that it opens quickly
 _N_SEARCHED = 200  # images in which `ignore_label` is searched before a warning
 
 _INVERTED = "the background of %s is many islands in one object; is the mask inverted?"
+_VOID_NOTE = "255 is void next to small class numbers (`ignore_label` -1 keeps it as a class)"
 
 
 @dataclass
@@ -65,7 +67,8 @@ class Decision:
     """The meaning of the ground truth of a dataset. By default, each file speaks for itself."""
 
     ignore_label: int | None = None
-    has_voc_void: bool = False  # True if 255 is void even in a VOC mask without other labels
+    # None if the sampled masks are binary, so that 255 is void only in a mask with several classes.
+    is_255_void: bool | None = False
     class_fields: dict[Path, str] = field(default_factory=dict)  # of each file that has one
     # Only classification needs the legends of the files of each image, and the value of each class name.
     legends: dict[Path, list[Legend]] = field(default_factory=dict)
@@ -84,7 +87,7 @@ class Decision:
             stored.labels[np.isin(stored.labels, roles.frames)] = BACKGROUND
         else:
             stored = label.read(size, image)
-            is_void = self._find_stated_void(stored)
+            is_void = self._find_stated_void(label, stored)
         if stored.labels.shape != size:
             text = (
                 f"has labels for {size_text(stored.labels.shape)} pixels, but the image has {size_text(size)}"
@@ -101,13 +104,27 @@ class Decision:
             return "background"
         return OBJECT if key is None else key or "class 0"
 
-    def _find_stated_void(self, stored: StoredLabels) -> np.ndarray:
+    def _find_stated_void(self, label: Label, stored: StoredLabels) -> np.ndarray:
         labels, is_void = np.ma.getdata(stored.labels), np.ma.getmaskarray(stored.labels).copy()
         if stored.is_voc:
             is_void |= labels == -1  # as in the arrays of labelme
-            if _has_voc_labels(stored) or (self.has_voc_void and VOC_VOID - 1 not in labels):
-                is_void |= labels == VOC_VOID
-        return is_void if stored.class_map is None else is_void | self._find_stated_void(stored.class_map)
+        if isinstance(label, LabelMapFile) and VOC_VOID in labels and self._ignores_255(label.file, stored):
+            is_void |= labels == VOC_VOID
+        if stored.class_map is not None:
+            is_void |= self._find_stated_void(label, stored.class_map)
+        return is_void
+
+    def _ignores_255(self, file: Path, stored: StoredLabels) -> bool:
+        if self.ignore_label == UNUSED_LABEL or VOC_VOID - 1 in stored.labels:
+            return False
+        if stored.is_voc:
+            return bool(self.is_255_void) or _has_voc_labels(stored)
+        if is_propagated(file) or has_mark(file, KEYFRAME):  # This program saves an object with that label.
+            return False
+        if self.is_255_void is None and _decide_255({file: stored}):
+            log_once(logger, _VOID_NOTE, "%s: %s", file, _VOID_NOTE, level=logging.INFO)
+            return True
+        return bool(self.is_255_void)
 
     def find_ignored(self, label: Label, stored: StoredLabels) -> np.ndarray | bool:
         """Return the pixels whose class is `ignore_label`. The number of an object is not a class."""
@@ -132,6 +149,7 @@ def decide(
     root: Path,
     *,
     ignore_label: int | None = None,
+    background: Sequence[int] | None = None,
     class_field: str | None = None,
     label_maps: str | None = None,
     read_image: Callable[[Path], np.ndarray] | None = None,
@@ -140,7 +158,8 @@ def decide(
 
     Classes are identified only if `read_image` is given, because that reads every file. Training and
     evaluation need only the objects and the void. `class_field` is the field of vector and VIA files that
-    holds the class. `label_maps` is "classes" or "instances", or None for a guess.
+    holds the class. `label_maps` is "classes" or "instances", or None for a guess. A stated `background`
+    is never void.
     """
     decision, notes = Decision(ignore_label), []
     if read_image or ignore_label:
@@ -148,9 +167,18 @@ def decide(
     sampled = list(labels)[:: math.ceil(len(labels) / _N_SAMPLED)]
     if read_image and label_maps is None:
         _reject_inverted(decision, {image: labels[image][0] for image in sampled})
+    maps = {}
     for image in sampled:
         with suppress(InputError):  # The error is reported when the image is used.
-            notes += _examine(decision, labels[image][0], image)
+            if isinstance(label := labels[image][0], LabelMapFile):
+                maps[label.file] = label.read(read_image_shape(image), image)
+                _warn_if_inverted(decision, label, maps[label.file].labels)
+            else:
+                notes += _examine(decision, label, image)
+    if ignore_label not in (UNUSED_LABEL, VOC_VOID) and set(background or ()) != {VOC_VOID}:
+        decision.is_255_void = _decide_255(maps)
+    if decision.is_255_void:
+        notes.append(_VOID_NOTE)
     if ignore_label not in (None, UNUSED_LABEL) and not read_image:
         _warn_unless_ignored(decision, labels)
     if read_image:
@@ -262,7 +290,7 @@ def _choose_fields(decision: Decision, labels: Labelled, chosen: str | None, *, 
 
 
 def _examine(decision: Decision, label: Label, image: Path) -> list[str]:
-    """Look for frames and void in one file, and return what the log says about them."""
+    """Look for frames and void in a vector file, and return what the log says about them."""
     notes = []
     if isinstance(label, VectorFile):
         roles = find_roles(label.read_layer(image), decision.class_fields.get(label.file, "classification"))
@@ -271,13 +299,19 @@ def _examine(decision: Decision, label: Label, image: Path) -> list[str]:
         if roles.ignored:
             meaning = "background" if decision.ignore_label == BACKGROUND else "void"
             notes.append(f"QuPath's ignored classes are {meaning}")
-    elif isinstance(label, LabelMapFile):
-        stored = label.read(read_image_shape(image), image)
-        _warn_if_inverted(decision, label, stored.labels)
-        decision.has_voc_void |= stored.is_voc and _has_voc_labels(stored)
-        if decision.has_voc_void and VOC_VOID in (stored.class_map or stored).labels:
-            notes.append(f"{VOC_VOID} is void, as in PASCAL VOC")
     return notes
+
+
+def _decide_255(maps: Mapping[Path, StoredLabels]) -> bool | None:
+    """Return True if 255 is void in some label maps. It is white among colors and the grays of a trimap."""
+    if any(stored.is_voc and _has_voc_labels(stored) for stored in maps.values()):
+        return True
+    values = [set(np.unique(np.ma.compressed(stored.labels)).tolist()) for stored in maps.values()]
+    colors = (color for file in maps if has_colors(file) for color in read_colors(file)[0].values())
+    largest = max(set().union(*values) - {VOC_VOID}, default=0)
+    if largest >= MAX_CLASSES or any(isinstance(color, str) for color in colors):
+        return False
+    return True if any(len(each) > 2 for each in values) else None
 
 
 def _has_voc_labels(stored: StoredLabels) -> bool:

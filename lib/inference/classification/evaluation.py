@@ -12,7 +12,6 @@ import numpy as np
 
 from lib.datasets.ground_truth import check_scribbles, survey_objects
 from lib.datasets.provenance import find_selecting_images, find_trained_images
-from lib.datasets.scribbles import Verdict
 from lib.datasets.splits import TEST, find_scenes, find_splits
 from lib.inference.classification.classes import Classes
 from lib.inference.classification.features import FeatureReader
@@ -56,7 +55,7 @@ def fit_and_evaluate(
     is_test = np.array(find_splits(dataset)) == TEST
     is_fitted = ~is_test | is_test.all()
     fitted_set = dataset.subset(np.flatnonzero(is_fitted).tolist())
-    check_scribbles(fitted_set, tolerated=Verdict.COMPLETE)  # It cannot find what no channel shows.
+    check_scribbles(fitted_set)
     survey_objects({str(dataset.root): fitted_set})
     examples = read_examples(reader, classes)
     fitted = list(compress(examples, is_fitted))

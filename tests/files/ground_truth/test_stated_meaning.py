@@ -114,10 +114,10 @@ def test_folders_above_the_dataset_decide_nothing(above):
     for name in ("train/left/a.png", "train/depth/a.png", "train/left/b.png"):
         save(f"{above}/data/{name}", IMAGE)
     for name in ("train/masks/a.png", "val/masks/b.png"):
-        save(f"{above}/data/{name}", paint([1, 255]))
+        save(f"{above}/data/{name}", paint([1, 100, 255]))
     dataset = FolderDataset(Path(above, "data"))
     assert dataset.image_names == ["train/left/a"]
-    assert np.unique(dataset[0].annotations[0]).tolist() == [0, 1, 255]
+    assert np.unique(dataset[0].annotations[0]).tolist() == [0, 1, 100, 255]
 
 
 def test_a_list_of_classes_above_the_dataset_is_not_used():
