@@ -12,6 +12,7 @@ import numpy as np
 from PIL import ExifTags, Image
 
 from lib.files import jpeg2000, pillow, tiff
+from lib.files.edge_fit import find_winners, measure_fit, spread_sample
 from lib.files.gdal import IN_QGIS, Georeference, check_same_grid, read_georeference
 from lib.files.reading import Bands, StoredImage, check_bands, is_tiff, named_errors
 from lib.pipeline.preprocessing.contrast import measure_contrast
@@ -40,6 +41,10 @@ _OTHER_TIFF_SUFFIXES = (
 
 class AsStored(Path):
     """A file whose source of masks or channels ignores the EXIF orientation of the images."""
+
+
+class AsShown(Path):
+    """A file whose source of masks or channels follows the EXIF orientation of the images."""
 
 
 class ImageReader(NamedTuple):
@@ -139,29 +144,43 @@ def read_image_shape(path: Path) -> tuple[int, int]:
 
 
 def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
-    """Turn what a `file` holds for an image, (H, W, ...), with that, if EXIF turns it and they lie across.
+    """Turn the map (H, W, ...) of a `file` with its image, if the map ignores the EXIF orientation.
 
-    Phones write depth and masks so beside an upright photo. Half turns show in no size; they are
-    logged once, unless the file is `AsStored`. Raises `InputError` if their georeferences differ.
+    Phones write such depth and masks. If neither the size of the map nor its source shows it, the edges do.
+    Raises `InputError` if they are unclear, or if the georeferences of the two files differ.
     """
     check_same_grid(image, file)
     (height, width), orientation = read_header(image) if image.is_file() else ((1, 1), None)
     if orientation in (5, 6, 7, 8) and height != width:
         return turn(pixels, orientation) if _lies_across(pixels, height, width) else pixels
-    if isinstance(file, AsStored) and not (is_image(file) and read_header(file)[1] == orientation):
-        return turn(pixels, orientation)
-    warn_if_turned(image, file)
-    return pixels
+    if orientation not in range(2, 9) or (is_image(file) and read_header(file)[1] == orientation):
+        return pixels
+    turned = turn(pixels, orientation)
+    kind = type(file) if isinstance(file, AsStored | AsShown) else find_orientation([image], lambda _: pixels)
+    if kind is None and not np.array_equal(turned, pixels, equal_nan=True):
+        raise InputError(
+            f"{image} has an EXIF orientation, and the edges do not show whether {file} follows it; save the "
+            "image without that tag, in the orientation of this file"
+        )
+    return turned if kind is AsStored else pixels
 
 
-def lie_as_stored(images: Iterable[Path], read: Callable[[Path], np.ndarray]) -> bool | None:
-    """Return whether the map (H, W, ...) of the first sideways image lies across it; None without one."""
+def find_orientation(images: Iterable[Path], read: Callable[[Path], np.ndarray]) -> type[Path] | None:
+    """Return `AsStored` or `AsShown` for the maps (H, W, ...) of one source; None if they do not show it."""
+    doubtful, fits = [], []
     for image in images:
         with suppress(InputError):  # The error is reported when the image is used.
             (height, width), orientation = read_header(image)
             if orientation in (5, 6, 7, 8) and height != width:
-                return _lies_across(read(image), height, width)
-    return None
+                return AsStored if _lies_across(read(image), height, width) else AsShown
+            if orientation in range(2, 9):
+                doubtful.append((image, orientation))
+    for image, orientation in spread_sample(doubtful):
+        with suppress(InputError):
+            pixels, values = DEFAULT_READER.read_whole(image).pixels, read(image)
+            fits.append((measure_fit(pixels, values), measure_fit(pixels, turn(values, orientation))))
+    winners = find_winners(fits)
+    return (AsShown, AsStored)[winners.pop()] if len(winners) == 1 else None
 
 
 def _lies_across(pixels: np.ndarray, stored_height: int, stored_width: int) -> bool:

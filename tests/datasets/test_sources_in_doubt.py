@@ -7,8 +7,10 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageOps
 
+import propagate_masks
+from helpers import write_video
 from lib.datasets.channels import find_channels, find_frame_channels
-from lib.datasets.constraints import find_known, read_inside, read_objects
+from lib.datasets.constraints import find_known, find_known_in_frames, read_inside, read_objects
 from lib.datasets.folder import FolderDataset
 from lib.runtime.errors import InputError
 
@@ -28,13 +30,22 @@ def save(path, pixels, orientation=1):
     return Path(path)
 
 
+def moved(idx):
+    return np.roll(MASK, 3 * idx, axis=1)
+
+
+def film(idx):
+    """Return a noisy frame that shows the mask `moved`."""
+    return np.uint8(150 * moved(idx)[..., None] + np.random.default_rng(idx).integers(0, 30, (20, 31, 3)))
+
+
 def write_numbered(images, files):
     """Write 12 images, and channels that hold their position, in a folder and in a stack."""
-    stack = np.uint8([100 * MASK + idx for idx in range(12)])
+    stack = np.uint8([100 * moved(idx) + idx for idx in range(12)])
     np.save("stack.npy", stack)
     for idx, values in enumerate(stack):
         save(f"depth/{files.format(idx)}.png", values)
-    return [save(f"images/{images.format(idx + 1)}.png", MASK) for idx in range(12)]
+    return [save(f"images/{images.format(idx + 1)}.png", film(idx)) for idx in range(12)]
 
 
 @pytest.mark.parametrize("source", ["depth", "stack.npy"])
@@ -51,6 +62,86 @@ def test_images_with_two_orders_are_not_paired_by_position(source):
 def test_padded_numbers_are_paired_by_position(images, files):
     extras = find_channels(write_numbered(images, files), ["depth"])
     assert [each.read(MASK.shape).min() for each in extras] == list(range(12))
+
+
+@pytest.mark.parametrize("offset", [0, 1], ids=["names", "positions"])
+def test_the_edges_choose_between_names_and_positions(offset):
+    images = [save(f"rgb/{idx}.png", film(idx)) for idx in range(1, 6)]
+    for idx in range(5):
+        save(f"maps/{idx}.png", 100 * moved(idx + offset))
+    expected = [[f"{idx - offset}"] if idx - offset < 5 else [] for idx in range(1, 6)]
+    assert [[file.stem for file in each.files] for each in find_channels(images, ["maps"])] == expected
+    assert [file.stem for file in find_channels(images[1:2], ["maps"])[0].files] == expected[1]
+    known = find_known_in_frames(["maps"], Path("rgb"), 5, parameter="within")
+    assert [[label.file.stem for label in labels] for labels in known] == expected
+
+
+def test_names_and_positions_that_fit_equally_are_rejected():
+    images = [save(f"rgb/{idx}.png", film(0)) for idx in range(1, 6)]
+    for idx in range(5):
+        save(f"depth/{idx}.png", 100 * MASK + idx)
+    with pytest.raises(InputError, match="by name, but .* by position.*name each file like its image"):
+        find_channels(images, ["depth"])
+
+
+def write_clip(steps):
+    av = pytest.importorskip("av", reason="needs PyAV")
+    frames = [film(idx).repeat(2, 0).repeat(2, 1) for idx in steps]
+    return write_video(av, Path("clip.mp4"), frames, shape=(40, 62))
+
+
+def save_mask(number, idx):
+    return save(f"masks/{number:05}.png", moved(idx).repeat(2, 0).repeat(2, 1))
+
+
+@pytest.mark.parametrize(
+    ("steps", "shown", "every", "expected"),
+    [
+        (range(6), (0, 2), 1, {0: 1, 2: 3}),
+        (range(6), (1, 3), 1, {1: 1, 3: 3}),
+        (6 * [0], (0, 0), 1, {1: 1, 3: 3}),
+        (range(6), (0, 1, 2, 3), 2, {0: 1, 1: 3}),
+    ],
+    ids=["from 1", "from 0", "equal frames", "every"],
+)
+def test_constraints_of_a_video_file_count_as_their_edges_show(steps, shown, every, expected):
+    for number, idx in zip((1, 3) if every == 1 else (1, 2, 3, 4), shown, strict=True):
+        save_mask(number, idx)
+    known = find_known_in_frames(["masks"], write_clip(steps), 6 // every, every, parameter="within")
+    assert {idx: int(own[0].file.stem) for idx, own in enumerate(known) if own} == expected
+
+
+def test_keyframes_that_ffmpeg_numbered_lie_on_their_frames():
+    argv = [str(write_clip(range(6))), "--labels=masks"]
+    masks = {idx: save_mask(idx + 1, idx) for idx in (0, 2)}
+    files = propagate_masks.main(argv)
+    for idx, mask in masks.items():
+        np.testing.assert_array_equal(Image.open(files[idx]), Image.open(mask))
+    save_mask(5, 5)
+    with pytest.raises(InputError, match="from 0, and others from 1"):
+        propagate_masks.main(argv)
+
+
+@pytest.mark.parametrize("orientation", [2, 3, 4, 6])
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_the_edges_show_the_orientation_of_a_map(orientation, is_stored):
+    image = save("data/images/a.png", film(0)[:, :20], orientation)
+    expected = np.asarray(ImageOps.exif_transpose(Image.open(image)))[..., 0] > 100
+    mask = MASK[:, :20] if is_stored else np.uint8(expected)
+    save("data/masks/a.png", mask)
+    np.testing.assert_array_equal(FolderDataset(Path("data"))[0].annotations[0], expected)
+    (depth,) = find_channels([image], [str(save("depth.png", 2000 - 900 * np.uint16(mask[::2, ::2])))])
+    assert np.mean((depth.read((20, 20))[..., 0] < 1500) == expected) > 0.9
+
+
+def test_a_map_of_unclear_orientation_follows_its_source_or_is_rejected():
+    save("data/images/a.png", np.zeros((20, 31), np.uint8), 3)
+    save("data/masks/a.png", MASK)
+    with pytest.raises(InputError, match="the edges do not show.*save the image without that tag"):
+        FolderDataset(Path("data"))[0]
+    save("data/images/b.png", film(0), 3)
+    save("data/masks/b.png", MASK)
+    np.testing.assert_array_equal(FolderDataset(Path("data"))[0].annotations[0], MASK[::-1, ::-1])
 
 
 @pytest.mark.parametrize("stored", [("ant", "cat"), ("bee", "dog")])

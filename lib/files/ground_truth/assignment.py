@@ -16,6 +16,7 @@ import numpy as np
 from lib.files.ground_truth.annotation_files import DRAWN_SUFFIXES, SUPERPIXEL, DrawnImage
 from lib.files.ground_truth.label_maps import LOSSY_SUFFIXES, own_folders, read_label_map
 from lib.files.ground_truth.meaning import Label, Labelled
+from lib.files.images import read_image_shape
 from lib.files.pairing.candidates import NUMBER, CandidateFile, ask_to_choose, folder_of, without_shared_start
 from lib.files.pairing.first_frames import name_first_frames
 from lib.files.pairing.kinds import CHANNEL_WORD, IMAGE_WORDS, LABEL_WORD
@@ -23,6 +24,7 @@ from lib.files.pairing.mask_folders import find_other_videos
 from lib.files.pairing.rule import Match, Rule, log_pairs, pair_files
 from lib.files.pairing.sequences import list_other_images
 from lib.files.pairing.shifts import describe_shift, describe_two_readings
+from lib.files.positions import pair_by_order
 from lib.files.text import read_text
 from lib.runtime.errors import InputError, count_text
 
@@ -99,7 +101,13 @@ def assign_constraints(
     others = _list_others(images, candidates)
     known = [*images, *others]
     if are_frames:
-        pairs = pair_files(images, candidates, others=others, by_order=True, is_one_video=True)
+        pairs = pair_by_order(
+            images,
+            candidates,
+            lambda candidate, image: candidate.content.read(read_image_shape(image), image).labels,
+            others=others,
+            are_labels=True,
+        )
         _reject_two_readings(known, pairs, parameter)
         pairs = _keep_pairs(_without_channels(pairs), images)
         advice = f"if they are objects of this video, list each folder in `{parameter}`"

@@ -40,7 +40,7 @@ from lib.files.ground_truth.label_maps import (
 )
 from lib.files.ground_truth.meaning import Decision, Label, Labelled
 from lib.files.ground_truth.vector_files import VectorFile
-from lib.files.images import AsStored, is_image, lie_as_stored, read_stored
+from lib.files.images import find_orientation, is_image, read_stored
 from lib.files.marks import SOFTWARE, mark_of, read_mark
 from lib.files.pairing.candidates import (
     NUMBER,
@@ -94,24 +94,24 @@ def find_labels(
 
 
 def orient_alike(found: Labelled) -> Labelled:
-    """Return the labels of images, with the label maps of a folder `AsStored` if that of a sideways image is.
+    """Return the labels of images, with the label maps of each folder marked by `find_orientation`.
 
-    A folder without a sideways image follows the other folders, if they agree.
+    A folder that does not show its orientation follows the other folders, if they agree.
     """
     folders: dict[Path, dict[Path, Path]] = {}  # the label map of each image
     for image, own in found.items():
         for file in (each.file for each in own if isinstance(each, LabelMapFile)):
             folders.setdefault(file.parent, {})[image] = file
 
-    def judge(maps: dict[Path, Path]) -> bool | None:
-        return lie_as_stored(maps, lambda image: read_label_map(maps[image], is_named=True))
+    def judge(maps: dict[Path, Path]) -> type[Path] | None:
+        return find_orientation(maps, lambda image: read_label_map(maps[image], is_named=True))
 
-    verdicts = {folder: verdict for folder, maps in folders.items() if (verdict := judge(maps)) is not None}
-    is_usual = set(verdicts.values()) == {True}
+    kinds = {folder: kind for folder, maps in folders.items() if (kind := judge(maps))}
+    usual = next(iter(kinds.values())) if len(set(kinds.values())) == 1 else None
 
     def orient(label: Label) -> Label:
-        if isinstance(label, LabelMapFile) and verdicts.get(label.file.parent, is_usual):
-            return replace(label, file=AsStored(label.file))
+        if isinstance(label, LabelMapFile) and (kind := kinds.get(label.file.parent, usual)):
+            return replace(label, file=kind(label.file))
         return label
 
     return {image: list(map(orient, own)) for image, own in found.items()}
@@ -154,7 +154,7 @@ def find_keyframe_labels(
             frames, candidates, keeps_listed=corrections is not None
         ).items():
             found[frame] += labels
-    return dict(found)
+    return orient_alike(found)
 
 
 def _is_preview(file: Path) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 
 from tqdm import tqdm
 
-from lib.datasets.constraints import find_corrections, find_frame_labels
+from lib.datasets.constraints import count_from_one, find_corrections, find_frame_labels
 from lib.datasets.discovery import without_placeholders
 from lib.files.atomic import own_folder, prepare_out_dir
 from lib.files.marks import KEYFRAME, PARTIAL, has_mark, read_guessed
@@ -66,6 +66,9 @@ def propagate_masks(
         )
         if all(Path(each).is_dir() for each in sources):
             reject_missing_frames(labels, frames)
+        if count_from_one(video, labels):
+            labels = {number - 1: own for number, own in labels.items()}
+            frames = name_frames(path, len(video) + 1)[1:]
         annotations = [each.file for parts in labels.values() for each in parts]
         drawn = without_placeholders(frames, {frames[idx]: own for idx, own in labels.items()}, shape)
         labels = {idx: own for idx, own in labels.items() if frames[idx] in drawn} or labels

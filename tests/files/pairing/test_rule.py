@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from helpers import write_video
 from lib.datasets.channels import find_channels
 from lib.datasets.constraints import find_frame_labels, find_known_in_frames
 from lib.files.ground_truth.labels import find_labels
@@ -272,7 +273,10 @@ def test_depth_with_another_title_gets_a_warning(own, other, is_doubtful, caplog
     ],
 )
 def test_labels_of_one_frame_of_a_video(video, mask, source):
-    touch([Path(f"clip/{idx:05}.jpg") for idx in range(5)] if video == "clip" else [Path(video)])
+    if video == "clip":
+        touch([Path(f"clip/{idx:05}.jpg") for idx in range(5)])
+    else:
+        write_video(pytest.importorskip("av"), Path(video), range(5))
     (file,) = touch(named(mask, [3]))
     found = find_frame_labels([source], Path(video), 5)
     assert list(found) == [3]
