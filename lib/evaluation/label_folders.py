@@ -16,7 +16,7 @@ from lib.checkpoints.weights import file_sha256
 from lib.datasets.base import FileDataset, SegmentedImage, printable_name
 from lib.evaluation.methods import Method, NetworkMethod, Run, Setting
 from lib.files.ground_truth.label_maps import read_label_map
-from lib.files.images import AsStored, lay_over, lie_as_stored, read_upright
+from lib.files.images import find_orientation, lay_over, read_upright
 from lib.files.pairing.kinds import IMAGE_WORDS
 from lib.files.pairing.listing import list_below
 from lib.files.reading import named_errors
@@ -61,8 +61,8 @@ class LabelFolder:
     def __init__(self, name: str, folder: Path, dataset: FileDataset) -> None:
         self.name = name
         found = _find_label_files(folder, dataset)
-        if lie_as_stored(found, lambda image: read_label_map(found[image], is_named=True)):
-            found = {image: AsStored(file) for image, file in found.items()}
+        if kind := find_orientation(found, lambda image: read_label_map(found[image], is_named=True)):
+            found = {image: kind(file) for image, file in found.items()}
         self.dataset = dataset.subset(
             [idx for idx, image in enumerate(dataset.image_files) if image in found]
         )
