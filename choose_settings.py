@@ -21,7 +21,7 @@ from lib.files.protection import Output, check_outputs, replace_together
 from lib.runtime.defaults import COMPOSITE, NO_NETWORK, SHIPPED_WEIGHTS
 from lib.runtime.device import resolve_device
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 EXAMPLES = ("python %(prog)s --weights fast --data_root data --out tuned.pth",)
 

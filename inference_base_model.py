@@ -2,9 +2,9 @@
 
 The base model uses optical flow, depth or other extra channels without any training.
 
-The model is an SSNModel (model.py). For each image, a Segmenter (lib/segmenter.py) computes its pixel
+The model is an SSNModel (model.py). For each image, a Segmenter (lib/segmentation/segmenter.py) computes its pixel
 features, clusters them (lib/slic.py), and applies region merging (lib/pipeline/merging). The loops over
-images and frames are in lib/inference/image_files.py and lib/inference/video_files.py.
+images and frames are in lib/jobs/image_files.py and lib/jobs/video_files.py.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from lib import cli
 from lib.cli.inference import InferenceParser, parse_inference_args, segment_inputs
-from lib.inference.image_files import RunSummary
+from lib.jobs.image_files import RunSummary
 
 if TYPE_CHECKING:
-    from lib.inference.video_files import VideoSummary
+    from lib.jobs.video_files import VideoSummary
 
 DEMO_IMAGE = cli.REPO_ROOT / "demo" / "cat.jpg"
 EXAMPLES = (

@@ -5,8 +5,8 @@ With --extra or --extra_bands, the default base model uses these channels withou
 --comp_model_weights names a composite that was trained on them. If it names a base model, that model uses the
 flow without any training.
 
-The model is a FusionSSNModel or a CompositeSSNModel (model.py). A Segmenter (lib/segmenter.py) runs it on
-each image, in the loops of lib/inference/image_files.py and lib/inference/video_files.py.
+The model is a FusionSSNModel or a CompositeSSNModel (model.py). A Segmenter (lib/segmentation/segmenter.py) runs it on
+each image, in the loops of lib/jobs/image_files.py and lib/jobs/video_files.py.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 from lib import cli
 from lib.checkpoints.weights import load_model
 from lib.cli.inference import InferenceParser, parse_inference_args, segment_inputs, segment_with_channels
-from lib.inference.image_files import RunSummary
+from lib.jobs.image_files import RunSummary
 from lib.runtime.defaults import BASE, DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 
 if TYPE_CHECKING:
-    from lib.inference.video_files import VideoSummary
+    from lib.jobs.video_files import VideoSummary
 
 DEMO_DIR = cli.REPO_ROOT / "demo"
 DEMO_IMAGE = DEMO_DIR / "clip" / "00001.jpg"

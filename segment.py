@@ -22,12 +22,12 @@ from lib.cli.inference import (
     segment_inputs,
     segment_with_channels,
 )
-from lib.inference.image_files import RunSummary
+from lib.jobs.image_files import RunSummary
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS, DEFAULT_COMPOSITE_WEIGHTS
 from lib.runtime.importing import PACKAGE, SCRIPTS
 
 if TYPE_CHECKING:
-    from lib.inference.video_files import VideoSummary
+    from lib.jobs.video_files import VideoSummary
 
 logger = logging.getLogger(__name__)
 

@@ -12,19 +12,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lib import cli
+from lib.apps.clicks.network import load_click_network
+from lib.apps.clicks.training.examples import build_click_examples, split_by_content
+from lib.apps.clicks.training.run import train_click_network
 from lib.cli.types import existing_dir, non_negative_int, positive_int
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
 from lib.datasets.folder import FolderDataset
 from lib.datasets.ground_truth import check_mask_sizes
 from lib.files.atomic import own_folder
-from lib.interactive.network import load_click_network
 from lib.optflow.estimation import NEEDS_OPENCV
 from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
-from lib.training.clicks.examples import build_click_examples, split_by_content
-from lib.training.clicks.run import train_click_network
 from lib.training.scenes.click_scenes import ClickData
 
 EXAMPLES = (

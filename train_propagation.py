@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lib import cli
+from lib.apps.video_masks.training.examples import build_examples
+from lib.apps.video_masks.training.sweeps import train_propagator
 from lib.cli.types import existing_dir, non_negative_int, positive_int
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
@@ -17,8 +19,6 @@ from lib.optflow.estimation import NEEDS_OPENCV
 from lib.runtime.defaults import HOLD_OUT_EVERY, PROPAGATION_WEIGHTS
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
-from lib.training.propagation.examples import build_examples
-from lib.training.propagation.sweeps import train_propagator
 
 EXAMPLES = ("python %(prog)s --davis_root DAVIS2017 --bsds_root BSR --out_dir log_propagation",)
 

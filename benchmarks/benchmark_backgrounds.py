@@ -18,9 +18,9 @@ from scipy import ndimage
 
 from benchmarks.benchmark_clicks import find_click, measure_iou
 from lib import cli
+from lib.apps.clicks.training.examples import split_by_content
 from lib.cli.types import existing_dir, positive_int
 from lib.datasets.folder import FolderDataset
-from lib.training.clicks.examples import split_by_content
 from ssn_superpixels import Segmenter, Superpixels
 
 BACKDROPS = "white", "pale on white", "green", "graded", "shadowed"

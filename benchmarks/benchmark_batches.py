@@ -23,7 +23,7 @@ from lib.datasets.base import SegmentedImage
 from lib.datasets.bsds import BSDSDataset
 from lib.evaluation.methods import SLIC, TUNED_SLIC, NetworkMethod
 from lib.runtime.threads import one_thread
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 EXAMPLES = ("%(prog)s --bsds_root BSR",)
 

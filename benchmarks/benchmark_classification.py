@@ -14,20 +14,20 @@ import numpy as np
 from benchmarks.benchmark_adaptation import N_TUNING_IMAGES
 from benchmarks.tune_baselines import choose_images, tune
 from lib import cli
+from lib.apps.classification.classes import find_classes
+from lib.apps.classification.evaluation import fit_and_evaluate
+from lib.apps.classification.features import FeatureReader
+from lib.apps.classification.objects import f1_score
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.base import SegmentedImage
 from lib.datasets.folder import FolderDataset
 from lib.evaluation.methods import TUNED_SLIC, FunctionMethod, Setting
 from lib.files.images import DEFAULT_READER
-from lib.inference.classification.classes import find_classes
-from lib.inference.classification.evaluation import fit_and_evaluate
-from lib.inference.classification.features import FeatureReader
-from lib.inference.classification.objects import f1_score
 from lib.pipeline.plan import count_superpixels
 from lib.pipeline.preprocessing.image import Picture
 from lib.runtime.defaults import DEFAULT_BASE_WEIGHTS
-from lib.segmenter import Segmenter
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
+from lib.segmentation.segmenter import Segmenter
 
 EXAMPLES = ("%(prog)s --data_root nuclei --weights log/best_model.pth",)
 

@@ -23,7 +23,7 @@ from lib.metrics import score_label_maps
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.sources import flows_of_images
 from lib.runtime.defaults import VOID
-from lib.segmenter import at_base_resolution
+from lib.segmentation.segmenter import at_base_resolution
 from ssn_superpixels import Segmenter
 
 GAP, N_SPIXELS = 4, 50

@@ -28,7 +28,7 @@ from lib.pipeline.regions.batch_graph import BatchGraph, batch_graph
 from lib.pipeline.regions.pooling import pool
 from lib.runtime.notices import hides_progress
 from lib.runtime.reuse import NetworkCache
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 EXAMPLES = ("%(prog)s --camvid_root CamVid",)
 

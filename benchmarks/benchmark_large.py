@@ -23,11 +23,11 @@ from skimage.segmentation import slic
 
 import segment
 from lib import cli
+from lib.apps.large_images.grid import Tile, plan_tiles
 from lib.cli.types import existing_dir, positive_float, positive_int
 from lib.datasets.bsds import BSDSDataset
 from lib.files.gdal import import_rasterio
 from lib.files.images import ImageReader, read_image, read_image_shape
-from lib.inference.tiles.grid import Tile, plan_tiles
 from lib.pipeline.plan import count_superpixels
 from lib.runtime.memory import keep_freed_memory
 from lib.runtime.threads import one_thread

@@ -35,7 +35,7 @@ from lib.pipeline.preprocessing.image import as_batch
 from lib.pipeline.regions.pooling import pool, unpool
 from lib.runtime.errors import InputError, need
 from lib.runtime.threads import one_thread
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 EXAMPLES = ("%(prog)s --camvid_root CamVid", "%(prog)s --davis_root DAVIS2016")
 

@@ -29,15 +29,15 @@ from scipy.spatial import KDTree
 
 from benchmarks.convert_videos import READERS, VOID_LABEL, Video, read_videos
 from benchmarks.whole_videos import find_objects, open_source, track
+from lib.apps.video_masks.discovery.motion import measure_motion
+from lib.apps.video_masks.discovery.tracks import list_nodes, spread_track
+from lib.apps.video_masks.mask_graph import MaskGraph
+from lib.apps.video_masks.regions import no_progress
 from lib.cli.types import existing_dir, positive_int
 from lib.files.images import read_image
 from lib.networks.detector import ContourNetwork
 from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.runtime.memory import keep_freed_memory
-from lib.video.discovery.motion import measure_motion
-from lib.video.discovery.tracks import list_nodes, spread_track
-from lib.video.mask_graph import MaskGraph
-from lib.video.regions import no_progress
 from lib.video.tracks import count_overlaps
 
 N_TRACKED = 200  # superpixels per frame, the default of the command

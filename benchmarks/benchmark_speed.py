@@ -19,12 +19,12 @@ import numpy as np
 from PIL import Image, ImageFilter
 
 from lib import cli
+from lib.apps.video_masks.annotation.video_annotation import VideoAnnotation
 from lib.cli.types import positive_int
 from lib.files.videos import open_video
 from lib.outputs.video_writing import encode_video
 from lib.runtime.errors import RunError
-from lib.segmenter import Segmenter
-from lib.video.annotation.video_annotation import VideoAnnotation
+from lib.segmentation.segmenter import Segmenter
 
 EXAMPLES = ("%(prog)s clip.mp4",)
 SIZES = {"small": (426, 240), "large": (1920, 1080)}  # width and height

@@ -44,15 +44,15 @@ from benchmarks.control import Control
 from benchmarks.convert_videos import Video, read_videos
 from benchmarks.whole_videos import find_objects, open_source
 from lib import cli
+from lib.apps.video_masks.annotation.source import VideoSource
+from lib.apps.video_masks.regions import no_progress
 from lib.cli.types import existing_dir, weight_file
 from lib.datasets.base import SegmentedImage
 from lib.evaluation.methods import SLIC, Setting
 from lib.evaluation.tables import Row, group, mean, standard_error, write_csv
 from lib.metrics import score_label_maps
 from lib.pipeline.encoding.motion import remove_camera_motion
-from lib.segmenter import at_base_resolution
-from lib.video.annotation.source import VideoSource
-from lib.video.regions import no_progress
+from lib.segmentation.segmenter import at_base_resolution
 from ssn_superpixels import InputError, Segmenter, Superpixels
 
 FLOW_MODEL = "fast_flow"

@@ -15,10 +15,10 @@ from skimage.segmentation import find_boundaries, watershed
 from torch import Tensor, nn
 
 from lib import cli
+from lib.apps.classification.objects import f1_score, match_objects
 from lib.cli.types import existing_dir
 from lib.datasets.base import SegmentedImage
 from lib.datasets.folder import FolderDataset
-from lib.inference.classification.objects import f1_score, match_objects
 from lib.networks.layers import ConvBlock, resize_like
 from lib.pipeline.preprocessing.image import as_batch
 from lib.runtime.threads import one_thread

@@ -7,8 +7,8 @@ from lib.checkpoints.weights import add_head, load_model
 from lib.networks.head import Head
 from lib.pipeline.plan import Plan, Planner
 from lib.runtime.errors import InputError
+from lib.segmentation.segmenter import Segmenter
 from lib.segmentation.stages import Stages
-from lib.segmenter import Segmenter
 
 
 class _FinePlanner(Planner):

@@ -17,15 +17,15 @@ from sklearn.linear_model import LogisticRegression
 from benchmarks.benchmark_fixed_cameras import read_fixed_cameras
 from benchmarks.convert_videos import Video
 from benchmarks.whole_videos import connect
+from lib.apps.video_masks.discovery.background import describe_regions
+from lib.apps.video_masks.discovery.fixed_camera import compare_with_background
+from lib.apps.video_masks.discovery.motion import measure_motion
+from lib.apps.video_masks.discovery.objects import search_shot
+from lib.apps.video_masks.discovery.tracks import label_regions
+from lib.apps.video_masks.propagation.masks import measure_labels
+from lib.apps.video_masks.propagation.propagator import load_propagator
+from lib.apps.video_masks.regions import FrameRegions, no_progress
 from lib.cli.types import existing_dir
-from lib.video.discovery.background import describe_regions
-from lib.video.discovery.fixed_camera import compare_with_background
-from lib.video.discovery.motion import measure_motion
-from lib.video.discovery.objects import search_shot
-from lib.video.discovery.tracks import label_regions
-from lib.video.propagation.masks import measure_labels
-from lib.video.propagation.propagator import load_propagator
-from lib.video.regions import FrameRegions, no_progress
 
 N_FRAMES = 30  # of each video
 

@@ -18,17 +18,17 @@ from demo.objects import edit_video
 from demo.segmenting import RecentSuperpixels
 from demo.settings import Settings
 from demo.videos import open_within_limits, write_frames
+from lib.apps.video_masks.annotation.corrections import propagate_edits, search_objects
+from lib.apps.video_masks.annotation.mask_folder import MaskFolder, choose_format
+from lib.apps.video_masks.annotation.source import VideoSource
+from lib.apps.video_masks.annotation.state import State
+from lib.apps.video_masks.annotation.storage import read_state, write_state
+from lib.apps.video_masks.annotation.video_annotation import watch_progress
+from lib.apps.video_masks.discovery.motion import check_motion_channels
+from lib.apps.video_masks.regions import StageProgress
 from lib.files.images import read_image_shape
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
-from lib.video.annotation.corrections import propagate_edits, search_objects
-from lib.video.annotation.mask_folder import MaskFolder, choose_format
-from lib.video.annotation.source import VideoSource
-from lib.video.annotation.state import State
-from lib.video.annotation.storage import read_state, write_state
-from lib.video.annotation.video_annotation import watch_progress
-from lib.video.discovery.motion import check_motion_channels
-from lib.video.regions import StageProgress
+from lib.segmentation.segmenter import Segmenter
 
 Clicks = tuple[Click, ...]  # as `Marks.numbered_clicks`
 Report = Callable[[str, int, int], None]  # It takes a stage, and the numbers of finished and of all frames.

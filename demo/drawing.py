@@ -11,7 +11,7 @@ from scipy.ndimage import label, maximum_filter, minimum_filter
 from demo.clicks import BACKGROUND, CUT_OUT, FOCUS, NOT_THIS, Click, Marks, View
 from lib.outputs.drawing import draw_boundaries, label_colors
 from lib.outputs.fonts import find_font
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
 
 _CLICK_COLORS = {CUT_OUT: "#00c853", NOT_THIS: "#d50000", FOCUS: "#2962ff"}
 _OPACITY = 0.45  # The image stays visible under the color of an object.

@@ -6,10 +6,10 @@ import numpy as np
 
 from demo.clicks import CUT_OUT, DELETE, MERGE, Click, Marks, View
 from demo.settings import Settings
-from lib.interactive import prepare_clicks
-from lib.interactive.objects import EditedLabels, find_touched, trace_stroke
-from lib.superpixels import Superpixels
-from lib.video.annotation.state import State
+from lib.apps.clicks import prepare_clicks
+from lib.apps.clicks.objects import EditedLabels, find_touched, trace_stroke
+from lib.apps.video_masks.annotation.state import State
+from lib.segmentation.result import Superpixels
 
 Segment = Callable[[Settings, View], "Superpixels"]
 

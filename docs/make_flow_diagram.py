@@ -20,7 +20,7 @@ from lib.networks.fusion import N_FLOW_DESCRIPTORS, N_WARPING_DESCRIPTORS, Fusio
 from lib.outputs.drawing import draw_boundaries, draw_flow
 from lib.pipeline.encoding.motion import describe_flow
 from lib.pipeline.encoding.warping import warping_errors
-from lib.pipeline.preprocessing.batches import stack_pictures
+from lib.pipeline.preprocessing.stacking import stack_pictures
 from model import FusionSSNModel
 from ssn_superpixels import Segmenter
 

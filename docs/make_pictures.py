@@ -49,7 +49,7 @@ from lib.runtime.defaults import (
     DEFAULT_MODEL,
     SHIPPED_WEIGHTS,
 )
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from lib.training.curves import draw_training
 from lib.training.motion_targets import N_MOTION_FEATURES
 from lib.training.run_folder import read_log

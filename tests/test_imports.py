@@ -11,7 +11,7 @@ from programs import REPO_ROOT
 
 EXEMPT = {
     # `Superpixels.overlay` is a convenience of the result, and loads the drawing code when it is called.
-    ("lib.superpixels", "lib.outputs.drawing"),
+    ("lib.segmentation.result", "lib.outputs.drawing"),
     # An evaluation records the version, which the build reads from that file.
     ("lib.evaluation.record", "ssn_superpixels"),
 }

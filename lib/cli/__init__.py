@@ -1,4 +1,4 @@
-"""Command lines of the scripts. Elsewhere, only `lib.inference` knows the names of options.
+"""Command lines of the scripts. Elsewhere, only `lib.jobs` knows the names of options.
 
 export_model.py is a short example of a script.
 """

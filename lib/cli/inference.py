@@ -1,7 +1,7 @@
 """Options of the inference scripts, and the start of their runs.
 
-From here, images go to `segment_images` in lib/inference/image_files.py, and a video goes to `segment_video`
-in lib/inference/video_files.py. The modules for videos, flow and extra channels are imported where they are
+From here, images go to `segment_images` in lib/jobs/image_files.py, and a video goes to `segment_video`
+in lib/jobs/video_files.py. The modules for videos, flow and extra channels are imported where they are
 used, so that a plain image does not wait for them.
 """
 
@@ -38,20 +38,20 @@ from lib.cli.options import (
 )
 from lib.cli.types import AUTO_BOOL, BOOL, FLAG, PIXEL_SPACING, non_negative_float, positive_int
 from lib.files.reading import VIDEO_SUFFIXES
-from lib.inference.image_files import RunSummary, segment_images
-from lib.inference.jobs import FindExtras
-from lib.inference.options import ImageOptions, RunOptions, VideoOptions
+from lib.jobs.image_files import RunSummary, segment_images
+from lib.jobs.options import ImageOptions, RunOptions, VideoOptions
+from lib.jobs.planning import FindExtras
 from lib.outputs.writing import OutputStyle
 from lib.runtime.defaults import ANNOTATION_SUFFIXES, NO_NETWORK, OVERLAYS, SHIPPED_WEIGHTS
 from lib.runtime.device import Stopwatch
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT, logged
 from lib.runtime.signals import preparing_run
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 if TYPE_CHECKING:
     from lib.datasets.channels import ChannelFiles
-    from lib.inference.video_files import VideoSummary
+    from lib.jobs.video_files import VideoSummary
     from lib.optflow.settings import FlowSettings, FrameGap
 
 logger = logging.getLogger(__name__)
@@ -439,7 +439,7 @@ def _segment_video(
 ) -> VideoSummary:
     from lib.datasets.channels import find_frame_channels
     from lib.files.videos import open_video
-    from lib.inference.video_files import segment_video
+    from lib.jobs.video_files import segment_video
     from lib.optflow.estimation import choose_preset
     from lib.optflow.settings import FlowSettings
 

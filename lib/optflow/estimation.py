@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from lib.hyperparameters import PipelineSettings
 from lib.optflow.consistency import stack_directions
 from lib.optflow.plain_floor import clear_plain_floor
 from lib.optflow.repeats import is_repeat
@@ -17,7 +18,6 @@ from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.runtime.errors import InputError, need, size_text
-from lib.runtime.pipeline_settings import PipelineSettings
 
 NEEDS_OPENCV = "optical flow needs OpenCV: pip install opencv-python-headless"
 

@@ -1,4 +1,4 @@
-"""The stages of the method, which `lib/segmenter.py` runs in this order.
+"""The stages of the method, which `lib/segmentation/segmenter.py` runs in this order.
 
 1. `preprocessing/` validates, resizes and scales an image and its extra channels.
 2. `plan.py` resolves the settings for that image.

@@ -9,12 +9,12 @@ from typing import NamedTuple
 import numpy as np
 
 from lib.cell_grid import check_n_spixels, fit_grid_to_mask
+from lib.hyperparameters import PipelineSettings
 from lib.networks.inputs import largest_with_same_input
 from lib.pipeline.merging.merge_cost import choose_thin_width
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.masks import Quotas, WindowIndex, find_quotas, find_window
 from lib.pipeline.preprocessing.resampling import downsample_mask
-from lib.runtime.pipeline_settings import PipelineSettings
 from lib.runtime.scalars import to_builtin
 from lib.runtime.settings import check_settings
 from model import SuperpixelModel

@@ -12,15 +12,15 @@ from lib.pipeline.arrays import as_array, cast, sum_at
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.hierarchy import build_hierarchy, merges_batches
 from lib.pipeline.plan import Request
-from lib.pipeline.preprocessing.batches import Batch, group_pictures, select_images, stack_pictures
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.scaling import ValueRange
+from lib.pipeline.preprocessing.stacking import Batch, group_pictures, select_images, stack_pictures
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.runtime.device import count_free_bytes, is_discrete_gpu
 from lib.runtime.errors import InputError, may_be_out_of_memory
 from lib.segmentation.preparation import prepare_batch
+from lib.segmentation.result import Superpixels
 from lib.segmentation.stages import Stages, to_superpixels
-from lib.superpixels import Superpixels
 
 _CHUNK_PIXELS = 2**19  # of the images that run at once on arrays; more would be no faster
 

@@ -10,7 +10,6 @@ from PIL import Image
 
 from lib.networks.inputs import InputScales
 from lib.pipeline.arrays import Array
-from lib.pipeline.preprocessing.batches import Batch, select_images, split_batch
 from lib.pipeline.preprocessing.extra_channels import add_channels, fill_absent
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.in_memory import accept_image
@@ -18,6 +17,7 @@ from lib.pipeline.preprocessing.inputs import Inputs
 from lib.pipeline.preprocessing.on_device import accept_tensors
 from lib.pipeline.preprocessing.raw_image import RawImage
 from lib.pipeline.preprocessing.scaling import ValueRange, show_image
+from lib.pipeline.preprocessing.stacking import Batch, select_images, split_batch
 from lib.runtime.errors import InputError
 from lib.runtime.threads import map_for_device
 from model import SuperpixelModel

@@ -17,7 +17,7 @@ from lib.pipeline.plan import Plan, Planner, Request
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.regions.region_graph import RegionGraph, sum_regions
 from lib.runtime.errors import InputError
-from lib.superpixels import Superpixels, paste_window
+from lib.segmentation.result import Superpixels, paste_window
 
 
 class Stages(NamedTuple):
@@ -68,7 +68,7 @@ class Stages(NamedTuple):
         graph, picture = self.clustering(plan).region_graph(maps), maps.small
         focus = picture.focus
         if picture.points is not None:
-            from lib.interactive.focus import select_focus  # SciPy's graph algorithms take time to load.
+            from lib.apps.clicks.focus import select_focus  # SciPy's graph algorithms take time to load.
 
             with self.encoder.stopwatch.stage("regions"):
                 focus = select_focus(graph, picture)

@@ -9,6 +9,7 @@ from typing import Any
 
 from lib.checkpoints.weights import LoadedModel, load_model
 from lib.evaluation.methods import have_same_weights
+from lib.hyperparameters import HALF_RESOLUTION
 from lib.networks.detector import ContourNetwork
 from lib.networks.inputs import InputScales
 from lib.pipeline.plan import MergeSettings
@@ -22,7 +23,6 @@ from lib.runtime.defaults import (
     START_POS_SCALE,
 )
 from lib.runtime.errors import InputError
-from lib.runtime.pipeline_settings import HALF_RESOLUTION
 from lib.training.distillation import fit_shortcut
 from lib.training.narrowing import copy_strongest_channels
 from model import CompositeSSNModel, FusionSSNModel, SSNModel

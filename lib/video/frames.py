@@ -32,7 +32,7 @@ from lib.pipeline.preprocessing.scaling import show_image, to_uint8
 from lib.runtime.errors import InputError, size_text
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper, count_threads, worker_threads
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 
 class FrameFiles(NamedTuple):

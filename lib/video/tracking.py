@@ -30,8 +30,8 @@ from lib.pipeline.preprocessing.scaling import ValueRange, show_image, to_uint8
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter, at_base_resolution
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
+from lib.segmentation.segmenter import Segmenter, at_base_resolution
 from lib.video.tracks import MEMORY, Tracks
 
 

@@ -15,7 +15,7 @@ from lib.checkpoints.weights import load_model, read_checkpoint, shipped_weights
 from lib.optflow.settings import choose_flow_settings
 from lib.optflow.sources import flows_of_images
 from lib.pipeline.preprocessing.flow import check_flow
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 pytestmark = pytest.mark.benchmark
 

@@ -9,6 +9,7 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 
 from built_models import weights_of
+from lib.apps.clicks.regions import _load_detector
 from lib.checkpoints.weights import (
     load_model,
     read_checkpoint,
@@ -16,9 +17,8 @@ from lib.checkpoints.weights import (
     shipped_weights,
 )
 from lib.cli import REPO_ROOT
-from lib.interactive.regions import _load_detector
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from model import CompositeSSNModel, SSNModel
 
 

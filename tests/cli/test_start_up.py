@@ -18,6 +18,6 @@ print(*(name.removeprefix("ssn_superpixels.") for name in sys.modules))
 def test_a_plain_image_loads_no_clicks_videos_outlines_or_hdf5(tmp_path):
     loaded = set(run_in_new_interpreter(["-c", PROGRAM], tmp_path, REPO_ROOT)[-1].split())
     assert (tmp_path / "results.png").is_file()
-    assert "lib.segmenter" in loaded
-    assert not loaded & {"lib.interactive", "lib.video", "lib.files.videos", "lib.files.ground_truth"}
+    assert "lib.segmentation.segmenter" in loaded
+    assert not loaded & {"lib.apps.clicks", "lib.video", "lib.files.videos", "lib.files.ground_truth"}
     assert not loaded & {"av", "cv2", "dask", "h5py", "matplotlib", "rasterio", "shapely"}

@@ -34,7 +34,7 @@ from demo.segmenting import SHOT_CHANGE, RecentSuperpixels, looks_like_a_frame, 
 from demo.settings import SecondFile, Settings
 from lib.datasets.folder import FolderDataset
 from lib.runtime.errors import InputError
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
 from ssn_superpixels import shipped_weights
 
 CATS = np.full((60, 90), -1, np.int32)

@@ -25,12 +25,12 @@ from demo.segmenting import RecentSuperpixels, segment
 from demo.settings import Settings
 from demo.visitor import Visitor, Visitors
 from helpers import write_video
+from lib.apps.clicks.objects import EditedLabels
+from lib.apps.video_masks import sampling
+from lib.apps.video_masks.annotation import source
+from lib.apps.video_masks.annotation.source import VideoSource
 from lib.files.videos import open_video
-from lib.interactive.objects import EditedLabels
 from lib.runtime.errors import InputError
-from lib.video import sampling
-from lib.video.annotation import source
-from lib.video.annotation.source import VideoSource
 from scenes import make_two_disks
 
 av = pytest.importorskip("av")

@@ -27,8 +27,8 @@ from lib.metrics import score_label_maps
 from lib.networks.detector import ContourNetwork
 from lib.networks.unet import UNetExtractor
 from lib.runtime import reuse
+from lib.segmentation.segmenter import Segmenter
 from lib.segmentation.stages import Stages
-from lib.segmenter import Segmenter
 
 
 @pytest.fixture

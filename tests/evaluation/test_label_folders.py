@@ -19,7 +19,7 @@ from lib.evaluation.label_folders import LabelFolder, check_superpixels
 from lib.files.ground_truth.label_maps import read_label_map
 from lib.metrics import score_label_maps
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 WRITERS = {
     "png": lambda path, labels: Image.fromarray(np.uint16(300 * labels)).save(path),

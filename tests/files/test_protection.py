@@ -14,7 +14,7 @@ import segment
 from lib.files.marks import SOFTWARE, read_mark
 from lib.files.protection import Output, check_outputs, replace_together
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 IMAGE = astronaut()[100:148, 200:264]
 
@@ -27,7 +27,7 @@ def in_own_folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def small_tiles(monkeypatch):
-    monkeypatch.setattr("lib.inference.image_files._is_tiled", lambda *_: True)
+    monkeypatch.setattr("lib.jobs.image_files._is_tiled", lambda *_: True)
 
 
 def run(*argv):

@@ -24,7 +24,7 @@ from lib.networks.inputs import InputScales
 from lib.networks.registry import register_architecture
 from lib.pipeline.encoding import strips
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from lib.training import tasks
 from lib.training.build_models import build_adapted_model, build_channel_composite
 from lib.training.optimizers import build_optimizers

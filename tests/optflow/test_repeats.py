@@ -19,7 +19,7 @@ from lib.optflow.estimation import QUICK, estimate_video_flow
 from lib.optflow.repeats import is_repeat
 from lib.optflow.settings import FlowSettings, choose_flow_settings
 from lib.optflow.sources import flows_of_images, open_video_flow
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from lib.video.frames import FrameFiles, open_frames
 from scenes import make_clip
 

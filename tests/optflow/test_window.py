@@ -15,6 +15,7 @@ from PIL import Image
 
 import segment
 from helpers import fails_with, write_frames
+from lib.apps.video_masks.sources import accept_video
 from lib.files.videos import _read_image_file, open_video
 from lib.optflow import window
 from lib.optflow.estimation import estimate_direction
@@ -24,9 +25,8 @@ from lib.optflow.speed import LocalGaps, choose_frame_gaps, measure_speeds
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.runtime.errors import InputError
 from lib.runtime.threads import worker_threads
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from lib.video.frames import FrameFiles, read_frames
-from lib.video.sources import accept_video
 from scenes import ASTRONAUT, GRAVEL, make_clip
 from ssn_superpixels import VideoGraph
 

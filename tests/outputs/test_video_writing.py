@@ -5,9 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from lib.apps.video_masks.sources import accept_video
 from lib.files.videos import open_video
 from lib.outputs.video_writing import encode_video
-from lib.video.sources import accept_video
 
 av = pytest.importorskip("av")
 

@@ -10,7 +10,7 @@ from lib.networks.inputs import InputScales
 from lib.pipeline.merging.upsampling import upsample_labels
 from lib.pipeline.regions.connectivity import find_components
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from model import CompositeSSNModel, SSNPix
 
 SCALES = InputScales(0.26, 2.5, extra_scale=1.0)

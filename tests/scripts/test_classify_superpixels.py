@@ -20,14 +20,14 @@ import export_model
 import train_base_model
 from demo import make_cells
 from helpers import import_rasterio, write_geotiff
+from lib.apps.classification import features, fitting
+from lib.apps.classification.classes import find_classes
 from lib.checkpoints.weights import read_checkpoint, shipped_weights
 from lib.datasets.folder import FolderDataset
 from lib.datasets.provenance import describe_training_data
-from lib.inference.classification import features, fitting
-from lib.inference.classification.classes import find_classes
 from lib.outputs.annotations import objects_to_coco, objects_to_labelme
 from lib.runtime.errors import InputError, RunError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 COLORS = np.array([(25, 25, 35), (220, 70, 60), (70, 110, 230)])  # background, and two kinds of cells
 
@@ -42,7 +42,7 @@ def in_tmp_path(monkeypatch, tmp_path):
 @pytest.fixture(autouse=True)
 def _small_forest(monkeypatch):
     """On these small images, the overhead of each tree takes most of the time."""
-    monkeypatch.setattr("lib.inference.classification.forest._N_TREES", 30)
+    monkeypatch.setattr("lib.apps.classification.forest._N_TREES", 30)
 
 
 def draw_cells(seed, kinds=(1, 2, 1, 2)):
@@ -523,7 +523,7 @@ def test_a_cancelled_run_leaves_the_earlier_results_whole(monkeypatch):
     tifffile.imwrite("others/b.tif", draw_gray_cells(1)[0])
     classify("--label_maps=classes")
     before = {file: file.read_bytes() for file in Path("classes").rglob("*.*")}
-    monkeypatch.setattr("lib.inference.classification.outputs.write_table", interrupt)
+    monkeypatch.setattr("lib.apps.classification.outputs.write_table", interrupt)
     with pytest.raises(KeyboardInterrupt):
         classify("--label_maps=classes", "--spixel_size=20")
     assert {file: file.read_bytes() for file in Path("classes").rglob("*.*")} == before

@@ -16,7 +16,7 @@ from lib.checkpoints.weights import file_sha256, shipped_weights
 from lib.evaluation.printing import MAIN_METRICS
 from lib.metrics.definitions import REPORTED_METRICS, score_label_maps
 from lib.optflow.archive import write_flow_archive
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 
 @pytest.fixture

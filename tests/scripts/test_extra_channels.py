@@ -10,7 +10,7 @@ import train_optflow_composite_model
 from helpers import fails_with, make_quadrants
 from lib.checkpoints.weights import load_model, save_checkpoint
 from lib.runtime.errors import RunError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from model import CompositeSSNModel
 
 TRAINING = [

@@ -9,7 +9,7 @@ from demo import make_clip
 from docs import make_diagram, make_flow_diagram, make_pictures
 from lib.files.images import read_image
 from lib.files.videos import open_video
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 
 def test_sample_videos_are_those_of_the_generator():

@@ -100,8 +100,8 @@ def _inputs(tmp_path, monkeypatch):
     Image.fromarray(FRAMES[0]).save("a.png")
     Image.fromarray(np.uint8(TRUTH[0] == 1)).save("00000.png")
     Path("first").mkdir()
-    monkeypatch.setattr("lib.inference.image_files._is_tiled", lambda _, options: bool(options.spixel_size))
-    monkeypatch.setattr("lib.inference.classification.forest._N_TREES", 3)
+    monkeypatch.setattr("lib.jobs.image_files._is_tiled", lambda _, options: bool(options.spixel_size))
+    monkeypatch.setattr("lib.apps.classification.forest._N_TREES", 3)
     monkeypatch.setattr(make_depth, "N_IMAGES", {"test": 1})
 
 

@@ -26,7 +26,7 @@ from lib.evaluation.methods import have_same_weights
 from lib.optflow.estimation import estimate_flow
 from lib.optflow.settings import FlowSettings, choose_flow_settings
 from lib.optflow.sources import flows_of_images
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from lib.training import fusion_crops
 from lib.training.baselines import choose_baselines
 from lib.training.conclusion import conclude
@@ -455,5 +455,5 @@ def test_the_gap_of_a_checkpoint_applies_unless_the_option_sets_one(caplog, caps
 )
 def test_supervoxels_choose_their_gap_by_default(options, chooses_gap, monkeypatch):
     write_videos()
-    monkeypatch.setattr("lib.inference.video_files.segment_video", lambda *inputs: inputs[3])
+    monkeypatch.setattr("lib.jobs.video_files.segment_video", lambda *inputs: inputs[3])
     assert segment.main(f"videos/images/bay --flow {options}".split()).chooses_gap == chooses_gap

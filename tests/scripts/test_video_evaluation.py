@@ -22,7 +22,7 @@ from lib.evaluation.methods import NetworkMethod, Setting
 from lib.evaluation.whole_videos import VideoMethod, in_videos, score_videos
 from lib.optflow.estimation import QUICK, estimate_flow_between
 from lib.optflow.settings import choose_flow_settings
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from scenes import make_clip
 
 VIDEOS = ("car", "dogs")

@@ -5,8 +5,8 @@ import torch
 
 import train_base_model
 from lib.checkpoints.weights import load_model
+from lib.hyperparameters import HALF_RESOLUTION
 from lib.losses import distillation_loss
-from lib.runtime.pipeline_settings import HALF_RESOLUTION
 from lib.training.distillation import DistillationCrops
 from lib.training.optimizers import learning_rate
 from lib.training.recipe import CountRange, Recipe

@@ -11,7 +11,7 @@ from lib.checkpoints.migrations import GATED_COMPOSITE
 from lib.networks.inputs import Window
 from lib.networks.layers import resize_like
 from lib.pipeline.full_resolution import FragmentClustering
-from lib.pipeline.stages import StageClasses, select_stages
+from lib.pipeline.variants import StageClasses, select_stages
 from lib.runtime.errors import InputError
 from model import CompositeSSNModel, FeatureExtractor, ModelInputs
 

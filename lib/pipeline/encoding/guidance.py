@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from lib.hyperparameters import PipelineSettings
 from lib.pipeline.arrays import Array, as_array, stack
 from lib.pipeline.encoding.descriptors import Cues
 from lib.pipeline.encoding.motion import describe_flow
 from lib.pipeline.encoding.steps import describe_steps
 from lib.pipeline.encoding.warping import warping_errors
-from lib.pipeline.preprocessing.batches import stack_pictures
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.resampling import upsample_cells
+from lib.pipeline.preprocessing.stacking import stack_pictures
 from lib.runtime.device import is_discrete_gpu, to_device
-from lib.runtime.pipeline_settings import PipelineSettings
 from lib.runtime.threads import map_for_device
 from model import ModelInputs
 

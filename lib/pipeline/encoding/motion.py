@@ -7,10 +7,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lib.hyperparameters import PipelineSettings
 from lib.pipeline.arrays import sort
 from lib.pipeline.encoding.descriptors import Cues, find_slopes
 from lib.pipeline.preprocessing.resampling import average_blocks, fill_holes
-from lib.runtime.pipeline_settings import PipelineSettings
 
 # Flow is described at a quarter of the size of a DAVIS frame, because estimated flow has no finer detail.
 _N_CELLS = 120 * 214

@@ -12,13 +12,13 @@ import numpy as np
 import scipy  # Its submodules are loaded when they are first used.
 from scipy.ndimage import gaussian_filter, maximum_filter, uniform_filter
 
+from lib.hyperparameters import PipelineSettings
 from lib.networks.fusion import N_CHANNEL_DESCRIPTORS
 from lib.pipeline.encoding.compression import compress_channel
 from lib.pipeline.encoding.descriptors import Cues, find_repetition, find_slopes
 from lib.pipeline.encoding.sparse import interpolate_sparse, is_sparse
 from lib.pipeline.preprocessing.resampling import average_blocks, downsample_mask, fill_holes
 from lib.runtime.notices import MISSING_CHANNEL, log_once
-from lib.runtime.pipeline_settings import PipelineSettings
 
 logger = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lib.pipeline.preprocessing.batches import Batch
 from lib.pipeline.preprocessing.contrast import has_ordinary_contrast
 from lib.pipeline.preprocessing.flow import join_directions, mark_unknown
 from lib.pipeline.preprocessing.image import Neighbors, Picture
 from lib.pipeline.preprocessing.overshoot import ROUNDING, is_overshoot, measure_overshoot
 from lib.pipeline.preprocessing.resampling import crop_padding
 from lib.pipeline.preprocessing.scaling import ValueRange, check_value_range, to_uint8
+from lib.pipeline.preprocessing.stacking import Batch
 from lib.runtime.defaults import N_FLOW_CHANNELS
 from lib.runtime.device import to_device
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lib.hyperparameters import PipelineSettings
 from lib.pipeline.arrays import (
     Array,
     arange,
@@ -37,7 +38,6 @@ from lib.pipeline.regions.connectivity import (
 from lib.pipeline.regions.constraints import find_parts, split_regions
 from lib.pipeline.regions.neighborhoods import Neighborhoods
 from lib.runtime.device import is_discrete_gpu, to_device
-from lib.runtime.pipeline_settings import PipelineSettings
 
 _STRIP_PIXELS = 2**12  # whose features are summed at once on a CPU
 

@@ -4,7 +4,7 @@ from functools import cache
 from typing import Any
 
 from lib.checkpoints.weights import load_model
-from lib.segmenter import Segmenter, at_base_resolution
+from lib.segmentation.segmenter import Segmenter, at_base_resolution
 
 # These variants of `fast` stand for the other models that users bring.
 FULL_RESOLUTION, WITHOUT_DETECTOR = "fast at full resolution", "fast without its detector"

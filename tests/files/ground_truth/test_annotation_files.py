@@ -21,7 +21,7 @@ from lib.files.ground_truth.labels import find_labels, read_labels
 from lib.outputs.annotations import to_coco, to_cvat, to_labelme
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
 
 HEIGHT, WIDTH = 60, 92
 # Corners (x, y) of two objects, of which the second covers a part of the first.

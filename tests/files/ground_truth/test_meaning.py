@@ -11,9 +11,9 @@ import tifffile
 from hypothesis import given, settings, strategies as st
 from PIL import Image
 
+from lib.apps.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.files.ground_truth.label_maps import read_label_map, voc_colors
-from lib.inference.classification.classes import find_classes
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 

@@ -11,12 +11,12 @@ from skimage.segmentation import find_boundaries
 
 from demo.downloads import CUTOUT, write_objects
 from helpers import make_quadrants
+from lib.apps.classification.classes import find_classes
 from lib.datasets.folder import FolderDataset
 from lib.files.ground_truth.label_maps import is_edge_map, read_label_map
-from lib.inference.classification.classes import find_classes
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
 
 IMAGE = astronaut()[100:140, 200:290]
 CODES, NAMES = (7, 2, 7), ("crowd", "person", "crowd")  # of three squares

@@ -12,7 +12,7 @@ from lib.datasets.folder import FolderDataset
 from lib.files.ground_truth.labels import find_labels, read_labels
 from lib.outputs.outlines import to_geojson
 from lib.runtime.errors import InputError
-from lib.superpixels import Superpixels
+from lib.segmentation.result import Superpixels
 
 pyogrio = pytest.importorskip("pyogrio", reason="needs pyogrio")
 rasterio = pytest.importorskip("rasterio", reason="needs rasterio")

@@ -16,7 +16,7 @@ from lib.datasets.folder import FolderDataset
 from lib.files.geotiff import write_label_geotiff
 from lib.files.ground_truth.labels import find_labels
 from lib.files.marks import mark_of, read_mark
-from lib.inference.jobs import plan_jobs
+from lib.jobs.planning import plan_jobs
 from lib.runtime.errors import InputError
 
 

@@ -11,7 +11,7 @@ from lib.checkpoints.weights import load_model, shipped_weights
 from lib.pipeline.encoding.motion import remove_camera_motion
 from lib.runtime import notices
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 from lib.video.tracking import Tracker
 from model import CompositeSSNModel
 

@@ -22,8 +22,8 @@ from lib.networks.fusion import N_WARPING_DESCRIPTORS, FusionNetwork
 from lib.optflow.settings import choose_flow_settings
 from lib.pipeline.encoding.motion import describe_flow
 from lib.pipeline.encoding.warping import warping_errors
-from lib.pipeline.preprocessing.batches import stack_pictures
 from lib.pipeline.preprocessing.image import Neighbors, Picture
+from lib.pipeline.preprocessing.stacking import stack_pictures
 from lib.training import augmentation
 from lib.training.build_models import build_flow_composite
 from lib.training.fusion_crops import FusionCrops

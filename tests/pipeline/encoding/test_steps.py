@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from scipy.ndimage import gaussian_filter, zoom
 
+from lib.hyperparameters import HALF_RESOLUTION
 from lib.pipeline.encoding.compression import compress_channel
 from lib.pipeline.encoding.descriptors import find_repetition
 from lib.pipeline.encoding.steps import describe_steps
 from lib.runtime import notices
-from lib.runtime.pipeline_settings import HALF_RESOLUTION
 from ssn_superpixels import Segmenter
 
 SHAPE = 240, 320

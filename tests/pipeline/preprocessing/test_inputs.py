@@ -8,10 +8,10 @@ from hypothesis import given, settings, strategies as st
 from PIL import Image
 
 from helpers import write_geotiff
+from lib.apps.classification.features import FeatureReader
 from lib.datasets.folder import FolderDataset
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.images import DEFAULT_READER
-from lib.inference.classification.features import FeatureReader
 from lib.runtime.defaults import VOID
 from lib.segmentation.stages import Stages
 from ssn_superpixels import Segmenter

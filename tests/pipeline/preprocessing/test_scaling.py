@@ -19,10 +19,10 @@ from lib.datasets.folder import FolderDataset
 from lib.evaluation.methods import NetworkMethod
 from lib.files.images import ImageReader, read_image
 from lib.files.videos import open_video
-from lib.pipeline.preprocessing.batches import check_batch, split_batch
 from lib.pipeline.preprocessing.contrast import VideoContrast, join_contrasts, measure_contrast
 from lib.pipeline.preprocessing.in_memory import accept_image
 from lib.pipeline.preprocessing.scaling import scale_image, to_uint8
+from lib.pipeline.preprocessing.stacking import check_batch, split_batch
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 from lib.training.crops import ContourCrops, training_batches

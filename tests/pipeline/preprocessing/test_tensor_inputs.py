@@ -6,7 +6,7 @@ import torch
 
 from helpers import make_quadrants, to_rgb_array
 from lib.runtime.errors import InputError
-from lib.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter
 
 IMAGE_RGB, QUADRANTS = make_quadrants()
 IMAGE = torch.tensor(IMAGE_RGB).movedim(-1, 0)

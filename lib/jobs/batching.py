@@ -1,0 +1,86 @@
+"""Segment images or frames of one size in batches on a GPU, while threads read and write the others."""
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Any, NamedTuple
+
+from lib.pipeline.plan import Request
+from lib.pipeline.preprocessing.image import Picture
+from lib.runtime.errors import InputError, RunError, may_be_out_of_memory
+from lib.runtime.signals import stop_flag
+from lib.runtime.threads import Mapper
+from lib.segmentation.batches import count_on_device, segment_pictures
+from lib.segmentation.result import Superpixels
+from lib.segmentation.segmenter import Segmenter
+
+_MAX_PIXELS = 2**24  # of the images of a batch; the host holds about four batches at a time
+
+
+class Task(NamedTuple):
+    """An image file or a frame, with what has been computed for it in advance."""
+
+    item: Any
+    picture: Picture | None = None
+    superpixels: Superpixels | None = None
+
+
+def choose_batch_size(segmenter: Segmenter, request: Request, shape: tuple[int, ...], n_images: int) -> int:
+    """Return how many of some images (H, W) form a batch; 0 if each one should run alone."""
+    size = min(n_images, max(1, _MAX_PIXELS // math.prod(shape)))
+    with suppress(InputError):  # Each image reports this error itself.
+        n_fitting = count_on_device(segmenter._select_stages(), size, shape, request)
+        return min(size, n_fitting // 2)  # Two batches may run at once.
+    return 0
+
+
+def segment_in_advance(
+    segmenter: Segmenter,
+    request: Request,
+    prepare: Callable[[Any], Picture | None],
+    items: Iterable[Any],
+    size: int,
+    mapper: Mapper,
+) -> Iterator[Task]:
+    """Yield a task for each item, in order. The items are prepared in threads, and segmented in batches.
+
+    A task lacks its results if its image cannot join a batch, or if anything fails. The caller then processes
+    that item alone, so an error costs only the result of its own image.
+    """
+
+    def load(item: Any) -> Task:
+        with stop_flag.raises_at_once(), suppress(InputError, RunError, OSError, MemoryError):
+            return Task(item, prepare(item))
+        return Task(item)
+
+    def segment(tasks: list[Task]) -> list[Task]:
+        pictures = [each.picture for each in tasks if each.picture is not None and each.picture.is_plain]
+        try:
+            with stop_flag.raises_at_once():
+                found = segment_pictures(segmenter._select_stages(), pictures, request, on_device=True)
+        except (InputError, RuntimeError, MemoryError) as error:
+            if not (isinstance(error, InputError) or may_be_out_of_memory(error)):
+                raise
+            return tasks
+        results: dict[Picture | None, Superpixels] = dict(zip(pictures, found, strict=True))
+        return [each._replace(superpixels=results.get(each.picture)) for each in tasks]
+
+    if size == 0:
+        return map(Task, items)
+    return chain.from_iterable(mapper(segment, _batched(mapper(load, items, n_ahead=size), size), n_ahead=1))
+
+
+def _batched(tasks: Iterable[Task], size: int) -> Iterator[list[Task]]:
+    """Yield lists of `size` tasks. Unlike `itertools.batched`, keep the tasks before a frame that fails."""
+    batch: list[Task] = []
+    try:
+        for task in tasks:
+            batch.append(task)
+            if len(batch) == size:
+                yield batch
+                batch = []
+    except Exception:
+        yield batch
+        raise
+    yield batch
