@@ -12,15 +12,15 @@ from skimage.measure import label
 from skimage.segmentation import slic
 from skimage.util import img_as_float
 
-import lib.jobs.like_scikit_image as like_scikit_image
 import lib.segmentation.segmenter
+import lib.superpixels as like_scikit_image
 from helpers import agreement, make_quadrants
 from lib.checkpoints.weights import shipped_weights
-from lib.jobs.like_scikit_image import superpixels
 from lib.metrics.definitions import compactness as measure_compactness
 from lib.metrics.label_map import LabelMap
 from lib.runtime.errors import InputError
 from lib.segmentation.segmenter import Segmenter
+from lib.superpixels import superpixels
 
 IMAGE = astronaut()[60:130:2, 150:270:2]  # 35x60, the face
 GREY = IMAGE[..., 1]
