@@ -6,8 +6,8 @@ import numpy as np
 
 from demo.clicks import CUT_OUT, DELETE, MERGE, Click, Marks, View
 from demo.settings import Settings
-from lib.apps.clicks import prepare_clicks
 from lib.apps.clicks.objects import EditedLabels, find_touched, trace_stroke
+from lib.apps.clicks.selector import prepare_clicks
 from lib.apps.video_masks.annotation.state import State
 from lib.segmentation.result import Superpixels
 

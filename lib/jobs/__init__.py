@@ -1,1 +1,1 @@
-"""Segment images and videos into superpixels."""
+"""The work of the inference scripts: read image and video files, segment them, and write the results."""

@@ -5,18 +5,14 @@ from itertools import chain
 
 import numpy as np
 
-from lib.apps.video_masks.linking import LinkedVideo
-from lib.apps.video_masks.regions import find_shots
 from lib.files.videos import Video
 from lib.jobs.batching import Task, choose_batch_size, segment_in_advance
 from lib.optflow.settings import FlowSettings
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
-from lib.pipeline.regions.connectivity import number_by_first, order_by_first
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.threads import Mapper
-from lib.segmentation.result import Superpixels
 from lib.segmentation.segmenter import Segmenter, at_base_resolution
 from lib.video.frames import Frame, FrameFiles, open_frames
 from lib.video.tracking import TrackedFrame, TrackedSuperpixels, Tracker
@@ -49,15 +45,6 @@ def segment_frames(
         for result in results:
             latest = latest._replace(is_shot_change=False) if result is None else result
             yield latest
-
-
-def label_supervoxels(graph: LinkedVideo, n_supervoxels: int) -> Generator[TrackedFrame]:
-    """Yield the frames of a graph, in which the track ID of a region is its supervoxel."""
-    cuts = {shot.start for shot in find_shots(graph.frames)[1:]}
-    for idx, (image_rgb, labels) in enumerate(graph.iter_supervoxels(n_supervoxels)):
-        present = order_by_first(labels)
-        regions = Superpixels(number_by_first(labels, present), image_rgb, len(present))
-        yield TrackedFrame([TrackedSuperpixels(regions, present)], idx in cuts)
 
 
 def _segment_alone(

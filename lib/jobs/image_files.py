@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 from tqdm import tqdm
 
-from lib.apps.large_images.grid import plan_tiles
 from lib.cell_grid import check_n_spixels
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.atomic import locked, own_folder, prepare_out_dir
@@ -129,7 +128,7 @@ def _segment_file(
         if options.skip_existing and not _claim(job, locks, joined):
             return RunSummary(n_skipped=1)
         if _is_tiled(job, options):
-            from lib.apps.large_images.image_files import segment_large_image  # Dask takes time to load.
+            from lib.apps.large_images.image_files import segment_large_image
 
             return RunSummary(n_done=1, n_measured=segment_large_image(segmenter, options, reader, job))
         with stop_flag.raises_at_once():
@@ -186,6 +185,8 @@ def _is_tiled(job: ImageJob, options: ImageOptions) -> bool:
     """Return True if an image is large, has a superpixel size, and no option needs it as a whole."""
     if options.spixel_size is None or _find_whole_image_options(job, options) or not count_pixels(job.image):
         return False
+    from lib.apps.large_images.grid import plan_tiles
+
     return len(plan_tiles(read_image_shape(job.image), options.spixel_size)) > 1
 
 

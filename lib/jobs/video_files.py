@@ -10,14 +10,13 @@ from typing import NamedTuple, NoReturn
 
 from tqdm import tqdm
 
-from lib.apps.video_masks.linking import LinkedVideo
 from lib.datasets.channels import ChannelFiles
 from lib.datasets.constraints import find_known_in_frames
 from lib.files.atomic import check_output_file
 from lib.files.ground_truth.labels import Label
 from lib.files.protection import Output, check_outputs
 from lib.files.videos import NEEDS_AV, Video
-from lib.jobs.frames import label_supervoxels, segment_frames
+from lib.jobs.frames import segment_frames
 from lib.jobs.options import VideoOptions, describe_counts
 from lib.optflow.settings import FlowSettings
 from lib.optflow.sources import open_video_flow
@@ -76,10 +75,12 @@ def segment_video(
             segmenter, video, inputs, flow, levels, temporal=options.temporal, max_threads=max_threads
         )
     else:
+        from lib.apps.video_masks.linking import LinkedVideo
+
         graph = LinkedVideo(
             segmenter, video, inputs, flow, max_threads=max_threads, single_shot=options.single_shot
         )
-        results = label_supervoxels(graph, options.supervoxels)
+        results = graph.label_supervoxels(options.supervoxels)
     writer = VideoWriter(
         _free_paths(planned),
         video,

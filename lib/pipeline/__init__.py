@@ -7,5 +7,5 @@
 5. `merging/` merges them to the requested number, refines their boundaries, and upsamples them.
 
 `regions/` has the operations on label maps and region graphs that the stages share. `full_resolution.py` has
-the variants for the network of the paper, and `stages.py` selects the variant of a model.
+the variants for the network of the paper, and `variants.py` selects the variant of a model.
 """

@@ -1,1 +1,1 @@
-"""What a `Segmenter` does with an image or a batch: prepare it, run the stages, and assemble the results."""
+"""The `Segmenter`, which runs the stages in `pipeline/` on an image or a batch, and its result."""

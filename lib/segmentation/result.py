@@ -29,7 +29,7 @@ from lib.soft_assignment import SoftAssignment
 if TYPE_CHECKING:
     from torch_geometric.data import Data
 
-    from lib.apps.clicks import ObjectSelector
+    from lib.apps.clicks.selector import ObjectSelector
 
 NODE_FEATURES = ("colors", "learned", "pascalvoc_sp")
 
@@ -179,7 +179,7 @@ class Superpixels:
         InputError
             If a point lies outside the image or its mask, or if nothing was merged.
         """
-        from lib.apps.clicks import prepare_clicks, select_object  # SciPy's graphs take time to load.
+        from lib.apps.clicks.selector import prepare_clicks, select_object
 
         return select_object(prepare_clicks(self.hierarchy), inside, outside)
 
@@ -200,7 +200,7 @@ class Superpixels:
             If `mask` is not a binary mask of the size of the image, if `weights` is not a click network, or
             if nothing was merged.
         """
-        from lib.apps.clicks import create_selector, prepare_clicks
+        from lib.apps.clicks.selector import create_selector, prepare_clicks
 
         return create_selector(prepare_clicks(self.hierarchy), mask, weights)
 

@@ -68,7 +68,7 @@ class Stages(NamedTuple):
         graph, picture = self.clustering(plan).region_graph(maps), maps.small
         focus = picture.focus
         if picture.points is not None:
-            from lib.apps.clicks.focus import select_focus  # SciPy's graph algorithms take time to load.
+            from lib.apps.clicks.focus import select_focus
 
             with self.encoder.stopwatch.stage("regions"):
                 focus = select_focus(graph, picture)

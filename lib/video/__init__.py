@@ -1,1 +1,1 @@
-"""The method for videos: tracking, the graph of a whole video, and its supervoxels."""
+"""The frames of a video, and the tracking of their superpixels."""

@@ -3,12 +3,3 @@
 `regions.py` describes the regions, and `cues.py` turns them and the clicks into the inputs of `network.py`.
 `rules.py` turns its output into a mask, and `selector.py` runs these steps for each click.
 """
-
-from lib.apps.clicks.cues import Click
-from lib.apps.clicks.selector import (
-    ClickedImage,
-    ObjectSelector,
-    create_selector,
-    prepare_clicks,
-    select_object,
-)

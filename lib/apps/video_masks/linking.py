@@ -1,7 +1,7 @@
 """Oversegment the frames of an opened video, and link all of them to a graph in memory."""
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from numbers import Integral
@@ -28,14 +28,16 @@ from lib.pipeline.merging.merge_tree import MergeTree
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.regions.connectivity import number_by_first, order_by_first
 from lib.runtime.defaults import MAX_FRAME_GAP
 from lib.runtime.errors import InputError, count_text
 from lib.runtime.memory import check_memory
 from lib.runtime.notices import hides_progress
 from lib.runtime.scalars import to_count
+from lib.segmentation.result import Superpixels
 from lib.segmentation.segmenter import Segmenter, at_base_resolution
 from lib.video.frames import Frame, FrameFiles, open_frames
-from lib.video.tracking import check_segmenter
+from lib.video.tracking import TrackedFrame, TrackedSuperpixels, check_segmenter
 
 # A frame is oversegmented as for the default number of superpixels. In a tiny frame, they keep this area in
 # pixels, because narrower ones would switch off the boundary detector.
@@ -110,6 +112,14 @@ class LinkedVideo(MaskGraph):
                 of_regions, remaining = np.split(remaining, [len(frame)])
                 labels = frame.upsample(frame.smooth(of_regions), picture)
             yield picture.original_rgb, labels
+
+    def label_supervoxels(self, n_supervoxels: int) -> Generator[TrackedFrame]:
+        """Yield the frames, in which the track ID of a region is its supervoxel."""
+        cuts = {shot.start for shot in find_shots(self.frames)[1:]}
+        for idx, (image_rgb, labels) in enumerate(self.iter_supervoxels(n_supervoxels)):
+            present = order_by_first(labels)
+            regions = Superpixels(number_by_first(labels, present), image_rgb, len(present))
+            yield TrackedFrame([TrackedSuperpixels(regions, present)], idx in cuts)
 
     @cached_property
     def _tree(self) -> MergeTree:

@@ -13,7 +13,7 @@ from skimage.data import astronaut, brick, chelsea, grass, horse
 
 from benchmarks.benchmark_clicks import click_and_score
 from built_models import weights_of
-from lib.apps.clicks import ObjectSelector
+from lib.apps.clicks.selector import ObjectSelector
 from lib.runtime.errors import InputError
 from lib.video.tracking import Tracker
 from scenes import make_two_disks

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
 
-from lib.apps.clicks import prepare_clicks
 from lib.apps.clicks.objects import EditedLabels, find_touched, trace_stroke
+from lib.apps.clicks.selector import prepare_clicks
 from lib.apps.video_masks.annotation.corrections import propagate_edits, search_objects
 from lib.apps.video_masks.annotation.mask_folder import MaskFolder, choose_format
 from lib.apps.video_masks.annotation.source import VideoSource
