@@ -11,9 +11,8 @@ from lib.pipeline.preprocessing.image import Picture
 from lib.runtime.errors import InputError, RunError, may_be_out_of_memory
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper
-from lib.segmentation.batches import count_on_device, segment_pictures
 from lib.segmentation.result import Superpixels
-from lib.segmentation.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter, count_batch, segment_on_device
 
 _MAX_PIXELS = 2**24  # of the images of a batch; the host holds about four batches at a time
 
@@ -30,8 +29,7 @@ def choose_batch_size(segmenter: Segmenter, request: Request, shape: tuple[int, 
     """Return how many of some images (H, W) form a batch; 0 if each one should run alone."""
     size = min(n_images, max(1, _MAX_PIXELS // math.prod(shape)))
     with suppress(InputError):  # Each image reports this error itself.
-        n_fitting = count_on_device(segmenter._select_stages(), size, shape, request)
-        return min(size, n_fitting // 2)  # Two batches may run at once.
+        return min(size, count_batch(segmenter, size, shape, request) // 2)  # Two batches may run at once.
     return 0
 
 
@@ -45,8 +43,8 @@ def segment_in_advance(
 ) -> Iterator[Task]:
     """Yield a task for each item, in order. The items are prepared in threads, and segmented in batches.
 
-    A task lacks its results if its image cannot join a batch, or if anything fails. The caller then processes
-    that item alone, so an error costs only the result of its own image.
+    A task lacks its results if its image cannot join a batch, or from the first image of a batch that fails.
+    The caller then processes that item alone, so an error costs only the result of its own image.
     """
 
     def load(item: Any) -> Task:
@@ -56,14 +54,13 @@ def segment_in_advance(
 
     def segment(tasks: list[Task]) -> list[Task]:
         pictures = [each.picture for each in tasks if each.picture is not None and each.picture.is_plain]
+        results: dict[Picture | None, Superpixels] = {}
         try:
             with stop_flag.raises_at_once():
-                found = segment_pictures(segmenter._select_stages(), pictures, request, on_device=True)
+                results.update(zip(pictures, segment_on_device(segmenter, pictures, request), strict=True))
         except (InputError, RuntimeError, MemoryError) as error:
             if not (isinstance(error, InputError) or may_be_out_of_memory(error)):
                 raise
-            return tasks
-        results: dict[Picture | None, Superpixels] = dict(zip(pictures, found, strict=True))
         return [each._replace(superpixels=results.get(each.picture)) for each in tasks]
 
     if size == 0:

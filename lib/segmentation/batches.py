@@ -1,14 +1,14 @@
 """Segment a batch in chunks. A large batch stays on its GPU, and any other is merged as arrays."""
 
 import math
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple, Self
 
 import numpy as np
 from torch import Tensor
 
 from lib.networks.head import Head
-from lib.pipeline.arrays import as_array, cast, sum_at
+from lib.pipeline.arrays import Array, as_array, cast, sum_at
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.hierarchy import build_hierarchy, merges_batches
 from lib.pipeline.plan import Request
@@ -35,6 +35,20 @@ _MAX_IMAGE_PIXELS, _MAX_DOWNSAMPLED_PIXELS = 2**28, 2**24
 _IMAGE_BYTES, _DOWNSAMPLED_BYTES, _HEAD_BYTES = 100, 800, 2000
 
 
+class Segmented(NamedTuple):
+    """The results of some images. Only the iteration of `superpixels` fetches a batch from its device."""
+
+    labels: Iterable[Array]
+    superpixels: Iterable[Superpixels]
+
+    @classmethod
+    def of(cls, results: Sequence[Superpixels]) -> Self:
+        return cls([each.labels for each in results], results)
+
+
+type Select[Result] = Callable[[Segmented], Iterable[Result]]
+
+
 def count_on_device(stages: Stages, n_images: int, shape: tuple[int, ...], request: Request) -> int:
     """Return how many plain images (H, W) of a batch run at once as tensors; 0 if the batch needs arrays."""
     device = stages.encoder.device
@@ -50,24 +64,18 @@ def count_on_device(stages: Stages, n_images: int, shape: tuple[int, ...], reque
     return max(1, min(count_free_bytes(device) // n_bytes, limit))
 
 
-def segment_chunks(
-    stages: Stages, batch: Batch, request: Request, value_range: ValueRange | None, *, only_labels: bool
-) -> Iterator[list[Any]]:
-    """Yield the results of `segment_pictures` for each chunk.
+def run_in_chunks[Result](function: Callable[[slice], Result], n_images: int, size: int) -> Iterator[Result]:
+    """Yield the result of a function for each chunk of at most `size` images.
 
     A chunk is halved if memory runs out. It is also halved after an InputError, until the image at fault is
     alone, and can be named.
     """
-    n_images, _, *shape = batch["image"].shape
-    is_plain = batch.keys() <= {"image", "extra", "flow", "neighbors"}
-    n_on_device = count_on_device(stages, n_images, tuple(shape), request) if is_plain else 0
-    start, size = 0, n_on_device or max(1, _CHUNK_PIXELS // max(1, math.prod(shape)))
+    start = 0
     while start < n_images:
         n_chunks = math.ceil((n_images - start) / size)
         size = math.ceil((n_images - start) / n_chunks)  # Equal chunks leave no small one at the end.
         try:
-            chunk = select_images(batch, slice(start, start + size))
-            results = _segment_chunk(stages, chunk, request, value_range, n_on_device > 0, only_labels)
+            result = function(slice(start, start + size))
         except InputError as error:
             if size == 1:
                 raise InputError(f"image {start} of the batch: {error}") from error
@@ -78,53 +86,51 @@ def segment_chunks(
             size //= 2
         else:
             start += size
-            yield results
+            yield result
 
 
-def _segment_chunk(
-    stages: Stages,
-    chunk: Batch,
-    request: Request,
-    value_range: ValueRange | None,
-    on_device: bool,
-    only_labels: bool,
-) -> list[Any]:
-    encoder, features = stages.encoder, chunk.pop("pixel_features", None)
-    with encoder.stopwatch.stage("conversion", on_device=True):
-        pictures = prepare_batch(
-            encoder.model, encoder.scales, chunk, value_range, encoder.device, keeps_tensors=on_device
-        )
-    if features is None:
-        return segment_pictures(stages, pictures, request, on_device=on_device, only_labels=only_labels)
-    images = zip(pictures, features, strict=True)
-    results = [
-        _segment_alone(stages, picture, request, None if given is None else given[None])
-        for picture, given in images
-    ]
-    return [each.labels for each in results] if only_labels else results
+def segment_chunks[Result](
+    stages: Stages, batch: Batch, request: Request, value_range: ValueRange | None, select: Select[Result]
+) -> Iterator[list[Result]]:
+    """Prepare and segment a batch, and yield the results of `segment_pictures` for each chunk."""
+    encoder, (n_images, _, *shape) = stages.encoder, batch["image"].shape
+    is_plain = batch.keys() <= {"image", "extra", "flow", "neighbors"}
+    n_on_device = count_on_device(stages, n_images, tuple(shape), request) if is_plain else 0
+
+    def segment(images: slice) -> list[Result]:
+        chunk, on_device = select_images(batch, images), n_on_device > 0
+        features = chunk.pop("pixel_features", None)
+        with encoder.stopwatch.stage("conversion", on_device=True):
+            pictures = prepare_batch(
+                encoder.model, encoder.scales, chunk, value_range, encoder.device, keeps_tensors=on_device
+            )
+        if features is None:
+            return segment_pictures(stages, pictures, request, select, on_device=on_device)
+        found = [
+            _segment_alone(stages, picture, request, None if given is None else given[None])
+            for picture, given in zip(pictures, features, strict=True)
+        ]
+        return list(select(Segmented.of(found)))
+
+    return run_in_chunks(segment, n_images, n_on_device or max(1, _CHUNK_PIXELS // max(1, math.prod(shape))))
 
 
-def segment_pictures(
-    stages: Stages,
-    pictures: Sequence[Picture],
-    request: Request,
-    *,
-    on_device: bool,
-    only_labels: bool = False,
-) -> list[Any]:
-    """Return the `Superpixels` of each prepared image, or only its labels, which stay on their device."""
-    results: dict[int, Any] = {}
+def segment_pictures[Result](
+    stages: Stages, pictures: Sequence[Picture], request: Request, select: Select[Result], *, on_device: bool
+) -> list[Result]:
+    """Segment prepared images, and return the field of `Segmented` that `select` takes, for each image."""
+    results: dict[int, Result] = {}
     for members in group_pictures(pictures):
         group = [pictures[idx] for idx in members]
         if stages.encoder.takes_batches and group[0].is_plain and (on_device or len(group) > 1):
             batch = stack_pictures(group, stages.encoder.device if on_device else None)
             plan, parts = stages.describe(batch, request)
             for indices, described in parts:
-                found = _finish_batch(stages, stages.encoder(described, plan), only_labels)
+                found = select(_finish_batch(stages, stages.encoder(described, plan)))
                 results |= zip([members[idx] for idx in indices], found, strict=True)
         else:
-            found = [_segment_alone(stages, picture, request) for picture in group]
-            results |= zip(members, [each.labels for each in found] if only_labels else found, strict=True)
+            found = select(Segmented.of([_segment_alone(stages, picture, request) for picture in group]))
+            results |= zip(members, found, strict=True)
     return [results[idx] for idx in range(len(pictures))]
 
 
@@ -145,23 +151,22 @@ def _segment_alone(
     return stages.segment(picture, request, given)
 
 
-def _finish_batch(stages: Stages, maps: PixelMaps, only_labels: bool) -> list[Any]:
+def _finish_batch(stages: Stages, maps: PixelMaps) -> Segmented:
     """Run the stages that follow the networks, once for all images if possible."""
     plan, graph = maps.plan, None
     if merges_batches(plan) and stages.merge_cost is None:  # A function of the user expects a single image.
         graph = stages.oversegment(maps, plan)
     # An image with too few regions has to be split further, which only works for a single one.
     if graph is None or sum_at(graph.parts, None, len(maps.features)).min() <= plan.n_spixels:
-        found = [stages.finish(image) for image in maps.split()]
-        return [each.labels for each in found] if only_labels else found
+        return Segmented.of([stages.finish(image) for image in maps.split()])
     with stages.encoder.stopwatch.stage("merging", on_device=True):
         labels, hierarchy = build_hierarchy(
             maps, graph, plan.n_spixels, None, with_placement=stages.with_placement
         )
-    if only_labels:
-        return list(labels)
-    images = maps.split()
-    results = map(
-        to_superpixels, images, as_array(cast(labels, "int32")), hierarchy.split(images), strict=True
-    )
-    return list(map(stages.complete, results, images, strict=True))
+
+    def assemble() -> Iterator[Superpixels]:
+        images, arrays = maps.split(), as_array(cast(labels, "int32"))
+        for image, *level in zip(images, arrays, hierarchy.split(images), strict=True):
+            yield stages.complete(to_superpixels(image, *level), image)
+
+    return Segmented(labels, assemble())

@@ -4,6 +4,7 @@ import copy
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,7 +20,7 @@ from lib.networks.inputs import InputScales, resolve_inputs
 from lib.pipeline.arrays import Array, stack
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.merge_cost import MergeCost
-from lib.pipeline.plan import MergeSettings, Options, Request
+from lib.pipeline.plan import MergeSettings, Options, Plan, Request
 from lib.pipeline.preprocessing.flow import Flow
 from lib.pipeline.preprocessing.image import Focus, Picture
 from lib.pipeline.preprocessing.inputs import Inputs
@@ -35,13 +36,14 @@ from lib.runtime.errors import InputError
 from lib.runtime.scalars import DefaultInt, to_builtin, to_count
 from lib.runtime.settings import check_settings
 from lib.runtime.workers import SentByValue
-from lib.segmentation.batches import segment_chunks
+from lib.segmentation.batches import count_on_device, run_in_chunks, segment_chunks, segment_pictures
 from lib.segmentation.preparation import prepare_image
 from lib.segmentation.result import Superpixels, paste_window
 from lib.segmentation.stages import Stages
 from model import SuperpixelModel
 
 _DEFAULT_COUNT = DefaultInt(200)
+_LABELS, _SUPERPIXELS = attrgetter("labels"), attrgetter("superpixels")  # of `Segmented`
 
 
 class Segmenter(SentByValue):
@@ -258,14 +260,12 @@ class Segmenter(SentByValue):
         inputs: Any = {"extra": extra, "flow": flow, "mask": mask, "within": within, "focus": focus}
         inputs["neighbors"] = neighbors
         options: Any = spixel_size, connected, exact, with_features, with_soft_assignment, features_dir
-        request = self._check_request(Request(n_spixels, *options))
+        request, stages = self._check_request(Request(n_spixels, *options)), self._select_stages()
         if isinstance(image, np.ndarray | Tensor) and image.ndim == 4:
-            inputs["pixel_features"] = pixel_features
-            return list(
-                chain(*self._segment_chunks(image, request, value_range, only_labels=False, **inputs))
-            )
+            batch = check_batch(image, **inputs, pixel_features=pixel_features)
+            return list(chain(*segment_chunks(stages, batch, request, value_range, _SUPERPIXELS)))
         picture = self.prepare(image, **inputs, value_range=value_range)
-        return self._select_stages().segment(picture, request, pixel_features)
+        return stages.segment(picture, request, pixel_features)
 
     def segment_batch(
         self, images: Array, n_spixels: int = _DEFAULT_COUNT, **options: Any
@@ -322,7 +322,8 @@ class Segmenter(SentByValue):
             return to_device(self(images, n_spixels, **options).labels, device).long()
         settings = {name: options.pop(name) for name in options.keys() & Request._fields}
         request = self._check_request(Request(n_spixels, **settings))
-        chunks = self._segment_chunks(images, request, only_labels=True, **options)
+        value_range, stages = options.pop("value_range", None), self._select_stages()
+        chunks = segment_chunks(stages, check_batch(images, **options), request, value_range, _LABELS)
         return torch.cat([stack(labels, device) for labels in chunks]).long()
 
     def features(self, image: Array | Image.Image, n_spixels: int = 200, **inputs: Any) -> Tensor:
@@ -505,18 +506,6 @@ class Segmenter(SentByValue):
             **{name: value for name, value in newer.items() if value is not None},
         }
 
-    def _segment_chunks(
-        self,
-        images: Array,
-        request: Request,
-        value_range: ValueRange | None = None,
-        *,
-        only_labels: bool,
-        **maps: Any,
-    ) -> Iterator[list[Any]]:
-        batch = check_batch(images, **maps)
-        return segment_chunks(self._select_stages(), batch, request, value_range, only_labels=only_labels)
-
     def _check_request(self, request: Request) -> Request:
         """Reject arguments that contradict each other, and convert the count to a plain integer."""
         if request.spixel_size is not None and request.n_spixels is not _DEFAULT_COUNT:
@@ -556,3 +545,34 @@ def at_base_resolution(segmenter: Segmenter) -> Segmenter:
     segmenter = copy.copy(segmenter)
     segmenter._has_fine_frames = False
     return segmenter
+
+
+def plan_image(segmenter: Segmenter, picture: Picture, request: Request) -> Plan:
+    """Return the settings that a call would use, without running a network."""
+    return segmenter._select_stages().planner(picture, request)
+
+
+def count_batch(segmenter: Segmenter, n_images: int, shape: tuple[int, ...], request: Request) -> int:
+    """Return how many images (H, W) `segment_on_device` should take at once; 0 if they need arrays."""
+    return count_on_device(segmenter._select_stages(), n_images, shape, request)
+
+
+def segment_on_device(segmenter: Segmenter, images: list[Picture], request: Request) -> Iterator[Superpixels]:
+    """Yield the superpixels of plain, prepared images, which run as a batch on the GPU."""
+    stages = segmenter._select_stages()
+    segment = partial(segment_pictures, stages, request=request, select=_SUPERPIXELS, on_device=True)
+    return chain.from_iterable(run_in_chunks(lambda chunk: segment(images[chunk]), len(images), len(images)))
+
+
+def segment_encoded(
+    segmenter: Segmenter, picture: Picture, request: Request
+) -> tuple[Superpixels, PixelMaps]:
+    """Return the result of a call, and the maps from which it was computed."""
+    stages = segmenter._select_stages()
+    maps = stages.encode(picture, request)
+    return stages.finish(maps), maps
+
+
+def learned_features(segmenter: Segmenter, maps: PixelMaps) -> np.ndarray:
+    """Return the `pixel_features` of `Superpixels` at the resolution of an encoded image, (C, h, w)."""
+    return segmenter._select_stages().encoder.learned_features(maps)

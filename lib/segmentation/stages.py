@@ -91,19 +91,11 @@ class Stages(NamedTuple):
     def complete(self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
         """Add what was requested besides the labels, and restore the size of the whole image."""
         if maps.plan.request.with_features:
-            superpixels = self.add_features(superpixels, maps)
+            learned = self.encoder.learned_features(maps)
+            superpixels = add_features(superpixels, maps, learned, self.encoder.model.n_learned_features)
         if maps.plan.request.with_soft_assignment:
             superpixels = self._add_soft_assignment(superpixels, maps, given)
         return paste_window(superpixels, maps.plan.window, maps.whole)
-
-    def add_features(self, superpixels: Superpixels, maps: PixelMaps) -> Superpixels:
-        """Return the superpixels of an encoded image with their `pixel_features`."""
-        height, width = maps.picture.shape
-        learned = self.encoder.learned_features(maps)
-        learned = learned.repeat(maps.factor, axis=1).repeat(maps.factor, axis=2)[:, :height, :width]
-        return replace(
-            superpixels, pixel_features=learned, n_base_features=self.encoder.model.n_learned_features
-        )
 
     def _add_soft_assignment(
         self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None
@@ -133,3 +125,10 @@ def to_superpixels(maps: PixelMaps, labels: np.ndarray, hierarchy: Hierarchy) ->
         reduced_by=maps.factor,
         within=maps.picture.within,
     )
+
+
+def add_features(superpixels: Superpixels, maps: PixelMaps, learned: np.ndarray, n_base: int) -> Superpixels:
+    """Return the superpixels of an encoded image with its learned features (C, h, w), which are upsampled."""
+    height, width = maps.picture.shape
+    learned = learned.repeat(maps.factor, axis=1).repeat(maps.factor, axis=2)[:, :height, :width]
+    return replace(superpixels, pixel_features=learned, n_base_features=n_base)

@@ -31,7 +31,8 @@ from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.errors import InputError
 from lib.segmentation.result import Superpixels
-from lib.segmentation.segmenter import Segmenter, at_base_resolution
+from lib.segmentation.segmenter import Segmenter, at_base_resolution, learned_features
+from lib.segmentation.stages import add_features
 from lib.video.tracks import MEMORY, Tracks
 
 
@@ -227,7 +228,9 @@ class Tracker:
                 graph = self._add_track_features(graph, zero_unknown(average_blocks(step, factor) / factor))
         finest = segmenter.merge(maps, graph, self._n_spixels)
         if with_features:
-            finest = segmenter._select_stages().add_features(finest, maps)
+            finest = add_features(
+                finest, maps, learned_features(segmenter, maps), segmenter.model.n_learned_features
+            )
         levels = [*(finest.at(level.n_spixels) for level in self._levels[:-1]), finest]
         with segmenter.stopwatch.stage("tracking"):
             if factor == 1:  # After upsampling, the refined graph would take as long as all of tracking.

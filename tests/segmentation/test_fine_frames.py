@@ -13,7 +13,7 @@ from lib.networks.head import HeadInput, load_encoder
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
 from lib.runtime.defaults import DEFAULT_ENCODER
-from lib.segmentation.segmenter import at_base_resolution
+from lib.segmentation.segmenter import at_base_resolution, plan_image
 from lib.training.build_models import build_channel_composite, build_flow_composite
 from ssn_superpixels import Segmenter, Tracker, VideoGraph
 
@@ -25,7 +25,7 @@ FLOW[80:160, 100:200] = 4
 def factors(segmenter, shape):
     """Return the downsampling of the features and of the head's outputs."""
     picture = Picture(np.broadcast_to(np.uint8(0), (*shape, 3)))
-    plan = segmenter._select_stages().planner(picture, Request(200))
+    plan = plan_image(segmenter, picture, Request(200))
     return plan.factor, plan.head_factor
 
 

@@ -30,7 +30,7 @@ from lib.runtime.notices import log_once, working_on
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper, count_threads, worker_threads
 from lib.segmentation.result import Superpixels
-from lib.segmentation.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter, learned_features, segment_encoded
 
 logger = logging.getLogger(__name__)
 
@@ -174,12 +174,11 @@ def segment_with_maps(
 
     Both maps keep the resolution at which they were computed, and cover the window that is returned last.
     """
-    stages = segmenter._select_stages()
-    maps = stages.encode(picture, Request(0, spixel_size))
-    regions, learned = replace(stages.finish(maps), hierarchy=None), np.empty((0, *maps.small.shape))
+    regions, maps = segment_encoded(segmenter, picture, Request(0, spixel_size))
+    regions, learned = replace(regions, hierarchy=None), np.empty((0, *maps.small.shape))
     maps = maps._replace(features=maps.features.new_empty(0), context=())  # frees memory for the second pass
     if segmenter.model.n_learned_features:
-        learned = stages.encoder.learned_features(maps)
+        learned = learned_features(segmenter, maps)
     boundaries = maps.contours if maps.predicted_boundaries is None else maps.predicted_boundaries
     boundaries = np.zeros(maps.small.shape, np.float32) if boundaries is None else boundaries
     return regions, learned, boundaries, maps.plan.window

@@ -35,7 +35,7 @@ from lib.runtime.memory import check_memory
 from lib.runtime.notices import hides_progress
 from lib.runtime.scalars import to_count
 from lib.segmentation.result import Superpixels
-from lib.segmentation.segmenter import Segmenter, at_base_resolution
+from lib.segmentation.segmenter import Segmenter, at_base_resolution, learned_features, plan_image
 from lib.video.frames import Frame, FrameFiles, open_frames
 from lib.video.tracking import TrackedFrame, TrackedSuperpixels, check_segmenter
 
@@ -147,7 +147,7 @@ def default_flow(segmenter: Segmenter, frame_gap: FrameGap | None = 1) -> FlowSe
 def plan_frame(segmenter: Segmenter, shape: tuple[int, int]) -> tuple[int, int, int]:
     """Return the factor of the model for a frame (H, W), and about how many pixels and regions it keeps."""
     picture = Picture(np.broadcast_to(np.uint8(0), (*shape, 3)))
-    plan = at_base_resolution(segmenter)._select_stages().planner(picture, Request(_count_spixels(picture)))
+    plan = plan_image(at_base_resolution(segmenter), picture, Request(_count_spixels(picture)))
     return (
         plan.factor,
         plan.area.n_pixels,
@@ -165,9 +165,7 @@ def oversegment_frame(
     graph = segmenter.oversegment(maps, n_spixels)
     regions = FrameRegions.from_stages(maps, graph, inputs.image.contrast, propagator.project)
     if with_features:
-        regions = replace(
-            regions, learned=average_maps(graph, segmenter._select_stages().encoder.learned_features(maps))
-        )
+        regions = replace(regions, learned=average_maps(graph, learned_features(segmenter, maps)))
     return regions
 
 
