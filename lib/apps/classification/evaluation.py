@@ -24,6 +24,7 @@ from lib.apps.classification.objects import f1_score, find_objects, match_object
 from lib.datasets.ground_truth import check_scribbles, survey_objects
 from lib.datasets.provenance import find_selecting_images, find_trained_images
 from lib.datasets.splits import TEST, find_scenes, find_splits
+from lib.pipeline.regions.connectivity import look_up
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
 from lib.runtime.notices import RESULT
@@ -111,7 +112,7 @@ def _score(pairs: Iterable[tuple[Classifier, ClassExample]], names: list[str], c
         confusions += count_confusions(predicted, example.counts)
         labels, boundaries, truth = example.load_maps()
         for idx in counted:
-            mask = np.append(predicted == idx, False)[labels]
+            mask = look_up(predicted == idx, labels, False)
             objects, _ = find_objects(mask, boundaries, classifier.rules[idx])
             matches[idx] += match_objects(objects, truth.objects_of(idx))
     ious = dict(zip(names, class_ious(confusions).tolist(), strict=True))

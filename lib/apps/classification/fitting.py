@@ -27,7 +27,7 @@ from lib.apps.classification.objects import (
     find_objects,
     match_objects,
 )
-from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.runtime.defaults import VOID
 from lib.runtime.notices import hides_progress
 
@@ -149,6 +149,6 @@ def _try_splits(example: ClassExample, predicted: np.ndarray, idx: int, rule: Co
     pixels = np.flatnonzero(truth.classes == idx)
     center = np.unravel_index(pixels[len(pixels) // 2], labels.shape)
     part = tuple(slice(max(0, each - _TUNING_RADIUS), each + _TUNING_RADIUS) for each in center)
-    mask, annotated = np.append(predicted == idx, False)[labels[part]], truth.objects_of(idx)[part]
+    mask, annotated = look_up(predicted == idx, labels[part], False), truth.objects_of(idx)[part]
     found = (find_objects(mask, boundaries[part], rule._replace(prominence=each))[0] for each in PROMINENCES)
     return np.array([match_objects(objects, annotated) for objects in found])

@@ -32,7 +32,7 @@ from lib.outputs.writing import (
     write_outlines,
     write_picture,
 )
-from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.runtime.errors import InputError, RunError
 from lib.runtime.notices import RESULT, hides_progress
 from lib.segmentation.result import Superpixels
@@ -128,7 +128,7 @@ def classify_images(
 
 def _predict(classifier: Classifier, classes: Classes, image: DescribedImage) -> Prediction:
     predicted = classifier.forest.predict(image.features)
-    indices = np.append(predicted, OUTSIDE).astype(np.int32)[image.labels]
+    indices = look_up(predicted.astype(np.int32), image.labels)
     result = Prediction(indices, np.full_like(indices, OUTSIDE), [], [], [])
     for idx, name in enumerate(classes.names):
         rule = classifier.rules.get(idx, CountingRule())

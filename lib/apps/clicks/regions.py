@@ -19,7 +19,7 @@ from lib.checkpoints.weights import read_checkpoint
 from lib.networks.detector import ContourNetwork
 from lib.pipeline.merging.merge_tree import merge_graph
 from lib.pipeline.regions.adjacency import BOUNDARY_OFFSET
-from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.pipeline.regions.region_graph import RegionGraph, sum_regions
 from lib.runtime.defaults import SHIPPED_WEIGHTS
 from lib.runtime.device import network_inference
@@ -60,7 +60,7 @@ class ClickRegions(NamedTuple):
 
     def to_pixels(self, is_member: np.ndarray) -> np.ndarray:
         """Return the mask (H, W) of a set of regions, which is given as booleans (R,)."""
-        return np.append(is_member, False).take(self.leaves)
+        return look_up(is_member, self.leaves, False)
 
     def contrasts(self, values: np.ndarray) -> np.ndarray:
         """Return the distance (E,) between the values (R, C) of adjacent regions."""

@@ -25,7 +25,7 @@ from lib.outputs.geopackage import Polygons, describe_superpixels, write_polygon
 from lib.outputs.writing import OutputStyle, describe_model, find_profile
 from lib.pipeline.preprocessing.raw_image import Contrast
 from lib.pipeline.preprocessing.scaling import show_image
-from lib.pipeline.regions.connectivity import OUTSIDE
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.runtime.defaults import Region
 from lib.segmentation.result import Superpixels
 
@@ -151,8 +151,8 @@ def _assemble_without_gaps(region: Region, tiles: Sequence[TileLabels]) -> tuple
     numbers = np.array([tile.first + idx for tile in tiles for idx in range(tile.n_spixels)], np.int32)
     colors = np.concatenate([np.empty((0, 3)), *(tile.colors for tile in tiles)])
     occurs = np.bincount(labels.ravel() - OUTSIDE, minlength=len(numbers) + 1)[1:] > 0
-    compact = np.append(np.cumsum(occurs) - 1, OUTSIDE).astype(np.int32)
-    return compact[labels], numbers[occurs], colors[occurs]
+    compact = np.cumsum(occurs, dtype=np.int32) - 1
+    return look_up(compact, labels), numbers[occurs], colors[occurs]
 
 
 def _compress_blocks(pixels: np.ndarray) -> list[bytes]:

@@ -22,7 +22,7 @@ from lib.pipeline.merging.upsampling import upsample_labels
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.raw_image import Contrast
 from lib.pipeline.preprocessing.resampling import average_blocks
-from lib.pipeline.regions.connectivity import OUTSIDE, find_components, label_of_regions
+from lib.pipeline.regions.connectivity import OUTSIDE, find_components, label_of_regions, look_up
 from lib.pipeline.regions.region_graph import RegionGraph, sum_regions
 from lib.runtime.device import network_inference
 from lib.runtime.errors import InputError
@@ -129,7 +129,7 @@ class FrameRegions:
         if self.origins is None:  # The frame is a repeat.
             return np.tile(previous_labels.ravel(), (2, 1))
         origins = np.frombuffer(zlib.decompress(self.origins), np.int32).reshape(2, -1).cumsum(axis=1)
-        return np.append(previous_labels, previous_labels.dtype.type(OUTSIDE)).take(origins)
+        return look_up(previous_labels.ravel(), origins)
 
     def unpack_graph(self) -> RegionGraph:
         """Return the graph with the data types of a single image."""

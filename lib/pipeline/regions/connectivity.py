@@ -142,7 +142,7 @@ def _label_strips(labels: np.ndarray) -> Components:
     _, whole = connected_components(graph, directed=False)
     number = number_by_first(whole)
     for rows in strips:
-        leaves[rows] = np.append(number, np.int32(OUTSIDE))[leaves[rows]]
+        leaves[rows] = look_up(number, leaves[rows])
     _, first = np.unique(number, return_index=True)
     return Components(leaves, np.bincount(number, sizes), names[first])
 

@@ -3,7 +3,7 @@
 import numpy as np
 from scipy.ndimage import binary_opening
 
-from lib.pipeline.regions.connectivity import OUTSIDE, fill_from_neighbors, find_components
+from lib.pipeline.regions.connectivity import OUTSIDE, fill_from_neighbors, find_components, look_up
 from lib.runtime.defaults import MIN_SIZE_SHARE
 
 _SMALL_AREA, _SMALL_FRACTION = 20, 0.005  # size limits of `clean_object_masks`
@@ -26,7 +26,7 @@ def clean_object_masks(objects: np.ndarray, n_spixels: int, mask: np.ndarray | N
     mean_size = sizes.sum() / n_spixels
     is_small = sizes < min(_SMALL_AREA, MIN_SIZE_SHARE * mean_size)
     is_small |= (sizes < _SMALL_FRACTION * mean_size) & (sizes < largest[owner])
-    is_open = np.append(is_small, False)[components]
+    is_open = look_up(is_small, components, False)
     is_background = objects == 0
     is_open |= is_background & ~binary_opening(is_background, np.ones((3, 3)))
     joined = fill_from_neighbors(numbers, is_open) + int(objects.min())

@@ -8,7 +8,7 @@ from scipy.ndimage import find_objects
 from skimage.measure import label
 
 from lib.pipeline.regions.adjacency import measure_boundaries
-from lib.pipeline.regions.connectivity import OUTSIDE, find_components, number_by_first
+from lib.pipeline.regions.connectivity import OUTSIDE, find_components, look_up, number_by_first
 from lib.runtime.defaults import MIN_SIZE_SHARE
 from lib.runtime.errors import InputError
 
@@ -138,4 +138,4 @@ def _merge_small(labels: np.ndarray, sizes: np.ndarray, min_size: float, *, n_le
             if size[into] < min_size:
                 heapq.heappush(queue, (size[into], into))
     regions = number_by_first(np.array([find(component) for component in range(len(size))]))
-    return np.append(regions, np.int32(OUTSIDE))[labels]  # index -1 maps to itself
+    return look_up(regions, labels)
