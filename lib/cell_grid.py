@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from lib.runtime.defaults import MIN_SIZE_SHARE
+from lib.hyperparameters import MIN_SIZE_SHARE
 from lib.runtime.device import to_device
 from lib.runtime.errors import InputError
 from lib.runtime.scalars import to_count

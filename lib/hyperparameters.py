@@ -1,7 +1,21 @@
-"""The settings of the pipeline around the networks, which every checkpoint stores."""
+"""The default hyperparameters of the method, and the settings of the pipeline that a checkpoint stores."""
 
 from typing import NamedTuple, Self
 
+# Scales of the published weights; weight files that store none imply them.
+DEFAULT_COLOR_SCALE = 0.26
+DEFAULT_POS_SCALE = 10.0
+DEFAULT_OPTFLOW_SCALE = 15.0
+START_POS_SCALE = 5.0  # of a model that is trained from random weights
+
+N_MID_CHANNELS = 64  # of the inner convolutions, as in the paper
+DEFAULT_N_LEARNED_FEATURES = 15
+DEFAULT_N_EXTRA_FEATURES = 10
+DEFAULT_N_ITER = 5  # iterations of the clustering
+# Largest width of fine superpixels, in pixels, while extra channels guide them. Wider ones leak across the
+# boundaries that RGB hardly shows, and narrower ones take more time.
+DEFAULT_FINE_WIDTH = 12.0
+MIN_SIZE_SHARE = 0.06  # smaller components are merged, as a share of the mean requested superpixel size
 _MAX_FINE_PIXELS = 640 * 360  # Such a frame takes no longer than a frame of 720p, which is halved.
 
 

@@ -4,6 +4,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from lib.hyperparameters import N_MID_CHANNELS
 from lib.networks.inputs import Window
 from lib.networks.layers import (
     N_BASE_CHANNELS,
@@ -16,7 +17,6 @@ from lib.networks.layers import (
     without_position,
 )
 from lib.networks.registry import ARCHITECTURES
-from lib.runtime.defaults import N_MID_CHANNELS
 from lib.runtime.device import to_device, without_autocast
 
 

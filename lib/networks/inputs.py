@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from lib.runtime.defaults import DEFAULT_COLOR_SCALE, DEFAULT_POS_SCALE
+from lib.hyperparameters import DEFAULT_COLOR_SCALE, DEFAULT_POS_SCALE
 from lib.runtime.device import to_device
 from lib.runtime.errors import InputError
 

@@ -9,19 +9,16 @@ from typing import Any
 
 from lib.checkpoints.weights import LoadedModel, load_model
 from lib.evaluation.methods import have_same_weights
-from lib.hyperparameters import HALF_RESOLUTION
+from lib.hyperparameters import (
+    DEFAULT_N_EXTRA_FEATURES,
+    DEFAULT_OPTFLOW_SCALE,
+    HALF_RESOLUTION,
+    START_POS_SCALE,
+)
 from lib.networks.detector import ContourNetwork
 from lib.networks.inputs import InputScales
 from lib.pipeline.plan import MergeSettings
-from lib.runtime.defaults import (
-    BASE,
-    COMPOSITE,
-    DEFAULT_N_EXTRA_FEATURES,
-    DEFAULT_OPTFLOW_SCALE,
-    N_FLOW_CHANNELS,
-    NO_NETWORK,
-    START_POS_SCALE,
-)
+from lib.runtime.defaults import BASE, COMPOSITE, N_FLOW_CHANNELS, NO_NETWORK
 from lib.runtime.errors import InputError
 from lib.training.distillation import fit_shortcut
 from lib.training.narrowing import copy_strongest_channels

@@ -9,12 +9,12 @@ from hypothesis import given, settings, strategies as st
 from hypothesis.extra.numpy import arrays
 from skimage.measure import label
 
+from lib.hyperparameters import MIN_SIZE_SHARE
 from lib.pipeline.merging.merge_tree import merge_graph
 from lib.pipeline.regions.adjacency import Boundaries, combine_edges
 from lib.pipeline.regions.connectivity import find_components
 from lib.pipeline.regions.counts import enforce_connectivity, enforce_count
 from lib.pipeline.regions.region_graph import build_region_graph
-from lib.runtime.defaults import MIN_SIZE_SHARE
 from lib.runtime.errors import InputError
 
 

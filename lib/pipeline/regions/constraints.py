@@ -3,8 +3,8 @@
 import numpy as np
 from scipy.ndimage import binary_opening
 
+from lib.hyperparameters import MIN_SIZE_SHARE
 from lib.pipeline.regions.connectivity import OUTSIDE, fill_from_neighbors, find_components, look_up
-from lib.runtime.defaults import MIN_SIZE_SHARE
 
 _SMALL_AREA, _SMALL_FRACTION = 20, 0.005  # size limits of `clean_object_masks`
 

@@ -7,9 +7,9 @@ import numpy as np
 from scipy.ndimage import find_objects
 from skimage.measure import label
 
+from lib.hyperparameters import MIN_SIZE_SHARE
 from lib.pipeline.regions.adjacency import measure_boundaries
 from lib.pipeline.regions.connectivity import OUTSIDE, find_components, look_up, number_by_first
-from lib.runtime.defaults import MIN_SIZE_SHARE
 from lib.runtime.errors import InputError
 
 
