@@ -2,8 +2,8 @@
 
 The base model uses optical flow, depth or other extra channels without any training.
 
-The model is an SSNModel (model.py). For each image, a Segmenter (lib/segmentation/segmenter.py) computes its pixel
-features, clusters them (lib/slic.py), and applies region merging (lib/pipeline/merging). The loops over
+The model is an SSNModel (model.py). For each image, a Segmenter (lib/segmentation/segmenter.py) computes its
+pixel features, clusters them (lib/slic.py), and applies region merging (lib/pipeline/merging). The loops over
 images and frames are in lib/jobs/image_files.py and lib/jobs/video_files.py.
 """
 

@@ -5,8 +5,8 @@ With --extra or --extra_bands, the default base model uses these channels withou
 --comp_model_weights names a composite that was trained on them. If it names a base model, that model uses the
 flow without any training.
 
-The model is a FusionSSNModel or a CompositeSSNModel (model.py). A Segmenter (lib/segmentation/segmenter.py) runs it on
-each image, in the loops of lib/jobs/image_files.py and lib/jobs/video_files.py.
+The model is a FusionSSNModel or a CompositeSSNModel (model.py). A Segmenter (lib/segmentation/segmenter.py)
+runs it on each image, in the loops of lib/jobs/image_files.py and lib/jobs/video_files.py.
 """
 
 from __future__ import annotations

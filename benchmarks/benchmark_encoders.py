@@ -69,7 +69,7 @@ def register_example() -> None:
     """Run the example of the manual, so that the table measures the encoder that a reader gets."""
     find_encoder(DEFAULT_ENCODER)  # This imports lib/networks, where the reader may have saved the example.
     if DINOV2 not in ENCODERS:
-        page = (REPO_ROOT / "docs/method.md").read_text("utf-8")
+        page = (REPO_ROOT / "docs/modifying.md").read_text("utf-8")
         (source,) = re.findall(r"```python\n(# lib/networks/dinov2.py.*?)```", page, re.DOTALL)
         exec(source, {})
 

@@ -153,7 +153,7 @@ def test_links_lead_somewhere(page):
 
 
 def test_names_to_edit_are_in_their_files():
-    text = TEXTS["docs/method.md"]
+    text = TEXTS["docs/method.md"] + TEXTS["docs/modifying.md"]
     places = re.findall(r"((?:`\w+`(?: and )?)+) in \[[^]]*\]\(([^)]+)\)", text)
     assert len(places) >= 6
     for names, file in places:

@@ -15,6 +15,14 @@ EXEMPT = {
     # An evaluation records the version, which the build reads from that file.
     ("lib.evaluation.record", "ssn_superpixels"),
 }
+# These modules of the core import an application, but only when the feature is used.
+ENTRY_POINTS = {
+    ("lib.segmentation.result", "lib.apps.clicks.selector"),  # `select` and `selector`
+    ("lib.segmentation.stages", "lib.apps.clicks.focus"),  # `focus` with points
+    ("lib.jobs.image_files", "lib.apps.large_images.grid"),  # --spixel_size may need tiles
+    ("lib.jobs.image_files", "lib.apps.large_images.image_files"),
+    ("lib.jobs.video_files", "lib.apps.video_masks.linking"),  # --supervoxels
+}
 
 
 def read_layers():
@@ -99,7 +107,8 @@ def test_the_map_lists_every_package_and_module(graph):
 
 
 def test_imports_follow_the_map(graph):
-    assert find_backward_imports(graph) == EXEMPT
+    assert find_backward_imports(graph) == EXEMPT | ENTRY_POINTS
+    assert len(ENTRY_POINTS) <= 6
 
 
 @pytest.mark.parametrize(

@@ -139,7 +139,9 @@ def test_an_editable_installation_adds_one_module(editable):
         editable / "ssn_superpixels.py",
         editable / "ssn_superpixels-stubs",
     }
-    assert "class Segmenter" in (editable / "ssn_superpixels-stubs/lib/segmenter.pyi").read_text("utf-8")
+    assert "class Segmenter" in (editable / "ssn_superpixels-stubs/lib/segmentation/segmenter.pyi").read_text(
+        "utf-8"
+    )
     assert (editable / "ssn_superpixels.py").read_bytes().isascii()
     assert ".pth" not in (metadata / "RECORD").read_text()
 

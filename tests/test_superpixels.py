@@ -13,7 +13,7 @@ from skimage.segmentation import slic
 from skimage.util import img_as_float
 
 import lib.segmentation.segmenter
-import lib.superpixels as like_scikit_image
+import lib.superpixels
 from helpers import agreement, make_quadrants
 from lib.checkpoints.weights import shipped_weights
 from lib.metrics.definitions import compactness as measure_compactness
@@ -33,7 +33,7 @@ both = pytest.mark.parametrize("segment", [slic, superpixels])
 
 @pytest.mark.slow
 def test_docstring_examples():
-    results = doctest.testmod(like_scikit_image)
+    results = doctest.testmod(lib.superpixels)
     assert results.attempted > 3
     assert results.failed == 0
 

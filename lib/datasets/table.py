@@ -1,6 +1,6 @@
 """Read a table of samples. What it states is believed, so no pairing rule applies here.
 
-`docs/training.md` describes the columns, and `lib.outputs.pair_table` writes them.
+`docs/formats.md` describes the columns, and `lib.outputs.pair_table` writes them.
 """
 
 import csv
@@ -147,7 +147,7 @@ class _Files:
             return [LabelMapFile(file, is_named=True)]
         annotations = self._open_annotations(file) if suffix in DRAWN_SUFFIXES else None
         if annotations is None or not annotations.entries:
-            raise InputError(f"{file} has no labels in a supported format; see docs/training.md")
+            raise InputError(f"{file} has no labels in a supported format; see docs/formats.md")
         entries = annotations.entries
         if position:
             return [entries[_check_position(position, len(entries), file)]]
@@ -192,7 +192,7 @@ def _split_lines(text: str) -> tuple[list[list[str]], int]:
             for idx, cells in enumerate(csv.reader(lines, delimiter=delimiter, skipinitialspace=True)):
                 if {"image", "ground_truth"} <= set(map(_column_name, cells)):
                     return _read_cells(lines, delimiter), idx
-    raise InputError("needs a header with the columns image and ground_truth; see docs/training.md")
+    raise InputError("needs a header with the columns image and ground_truth; see docs/formats.md")
 
 
 def _read_cells(lines: Sequence[str], delimiter: str) -> list[list[str]]:

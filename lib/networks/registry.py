@@ -1,7 +1,7 @@
 """The registries of networks, from which `--architecture`, `--fusion_architecture` and `--encoder` select.
 
 To add a network, put a file into this folder and decorate its class with `register_architecture`. All files
-of the folder are imported when a name is looked up. docs/method.md has examples.
+of the folder are imported when a name is looked up. docs/modifying.md has examples.
 """
 
 import copy

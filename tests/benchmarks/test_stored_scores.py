@@ -13,6 +13,10 @@ BOTH = "segtrack", "visal"
 COUNTS = {"jhmdb": (10, 50), "jhmdb_development": (10, 50), "davis_240p": (200,)}  # Others have all three.
 
 
+def read_pages(*names):
+    return "".join((REPO_ROOT / f"docs/{name}.md").read_text("utf-8") for name in names)
+
+
 def columns(datasets, measure, counts):
     return [(dataset, f"{measure} {count}") for dataset in datasets for count in counts]
 
@@ -103,7 +107,7 @@ def test_every_method_has_a_score_for_every_video(dataset, n_videos):
     ],
 )
 def test_the_rows_of_the_superpixels(list_cells, datasets):
-    page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    page = read_pages("results")
     for dataset in datasets:
         for count in COUNTS.get(dataset, (10, 50, 200)):
             assert page.count(f"| {' | '.join(list_cells(dataset, count))} |\n") == 1, (dataset, count)
@@ -111,7 +115,7 @@ def test_the_rows_of_the_superpixels(list_cells, datasets):
 
 @pytest.mark.parametrize("table", TABLES)
 def test_the_rows_of_the_manual(table):
-    page, (table_columns, titles) = (REPO_ROOT / "docs/results.md").read_text("utf-8"), TABLES[table]
+    page, (table_columns, titles) = read_pages("results", "video_masks", "clicks"), TABLES[table]
     for method, title in titles.items():
         cells = [format_cell(*column, method) for column in table_columns]
         assert page.count(f"{title} | {' | '.join(cells)} |\n") == 1, (method, cells)
@@ -128,7 +132,7 @@ def test_the_titles_that_gain():
     coarse, fine = (
         read_ious("jhmdb", n, "fast_flow") > read_control("jhmdb", n, "control") for n in (10, 50)
     )
-    page = (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    page = read_pages("results")
     assert f"improves {coarse.sum()} and {fine.sum()} of the 219 titles" in page
 
 
@@ -160,10 +164,10 @@ def read_propagation(dataset, masks, method):
 def test_the_rows_of_the_moving_objects(method, title):
     scores = read_propagation("davis", "none", f"fast_flow {method}")
     cells = [f"{np.mean(column):.3f} ± {sem(column):.3f}" for column in scores.T]
-    assert f"| {title} | {' | '.join(cells)} |" in (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    assert f"| {title} | {' | '.join(cells)} |" in read_pages("video_masks")
 
 
 def test_the_row_of_the_propagation():
     j, f = read_propagation("davis2017", "first", "fast_flow").mean(axis=0)
     row = f"| `fast_flow` | {j:.3f} | {f:.3f} | {(j + f) / 2:.3f} |"
-    assert row in (REPO_ROOT / "docs/results.md").read_text("utf-8")
+    assert row in read_pages("video_masks")

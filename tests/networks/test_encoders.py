@@ -89,7 +89,7 @@ def test_the_script_does_not_train_on_validation_rows(tmp_path):
 @pytest.mark.integration
 def test_the_example_of_the_manual(bsds_root, tmp_path):
     pytest.importorskip("transformers")
-    page = (REPO_ROOT / "docs/method.md").read_text("utf-8")
+    page = (REPO_ROOT / "docs/modifying.md").read_text("utf-8")
     exec(re.search(r"```python\n(# lib/networks/dinov2.py.*?)```", page, re.DOTALL)[1], {})
     segmenter = Segmenter.from_checkpoint(
         train(f"--bsds_root={bsds_root}", tmp_path, "--encoder=dinov2-small")

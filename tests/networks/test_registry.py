@@ -34,7 +34,7 @@ from programs import run_python
 from scenes import make_scenes, write_scenes
 from training_run import run_training
 
-METHOD_PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")
+METHOD_PAGE = (REPO_ROOT / "docs/modifying.md").read_text("utf-8")
 SHORT = "--crop_size 48 --nspix 6 --val_nspix 8 --batchsize 1 --nworkers 0 --device cpu --precision fp32"
 
 

@@ -11,6 +11,7 @@ from skimage.data import astronaut
 from skimage.measure import label
 
 from built_models import weights_of
+from helpers import agreement
 from ssn_superpixels import Segmenter
 
 IMAGE = astronaut()
@@ -22,12 +23,6 @@ def make_batch(height, width):
     images = np.float32([IMAGE[top : top + height, 150 : 150 + width] / 255 for top in range(0, 240, 40)])
     images[1], images[3], images[4, :5, :7] = 0.4, images[3] / 30, np.nan
     return torch.from_numpy(images).movedim(-1, 1)
-
-
-def agreement(labels, other):
-    shared = np.zeros((labels.max() + 2, other.max() + 2))
-    np.add.at(shared, (labels, other), 1)
-    return shared.max(axis=1).sum() / labels.size
 
 
 @pytest.mark.slow
@@ -70,6 +65,21 @@ def test_a_batch_equals_its_images_one_by_one(model, name):
         assert agreement(found.at(4).labels, alone.at(4).labels) > 0.995
         assert np.mean(found.select([(20, 28)]) == alone.select([(20, 28)])) > 0.995
         np.testing.assert_allclose(found.pixel_features, alone.pixel_features, atol=1e-3)
+
+
+def test_a_batch_uses_the_merge_cost_of_the_user():
+    def prefer_rows(graph):
+        return graph.squared_differences()[:, graph.columns.position] @ [100, 1]
+
+    segmenter, images = load(merge_cost=prefer_rows), make_batch(47, 62)[[0, 2]]
+    for image, labels in zip(images, segmenter.labels(images, 6).numpy(), strict=True):
+        assert agreement(labels, segmenter(image, 6).labels) > 0.995
+        assert agreement(labels, load()(image, 6).labels) < 0.8
+
+
+def test_ties_do_not_depend_on_the_position_in_the_batch():
+    labels = load("none").labels(torch.full((3, 3, 48, 48), 0.5), 9)
+    np.testing.assert_array_equal(labels, 3 * [load("none")(torch.full((3, 48, 48), 0.5), 9).labels])
 
 
 def test_each_pixel_of_a_batch_can_be_a_superpixel():

@@ -315,7 +315,7 @@ def test_large_void_is_filled_in_linear_time():
 
 @pytest.mark.parametrize("point", [(115, 172), (245, 265)], ids=["eye", "nose"])
 def test_a_focus_on_a_large_object_stays_near_its_point(point):
-    image, segmenter = Image.open(Path(__file__).parents[1] / "demo/cat.jpg"), Segmenter.from_checkpoint()
+    image, segmenter = Image.open(Path(__file__).parents[2] / "demo/cat.jpg"), Segmenter.from_checkpoint()
     rows, cols = np.indices(image.size[::-1])
     is_near = np.hypot(rows - point[0], cols - point[1]) < 32
     plain, focused = (

@@ -15,7 +15,7 @@ from lib.training.run_folder import read_log
 from programs import REPO_ROOT, run_python
 from scenes import make_scenes
 
-PAGE = (REPO_ROOT / "docs/method.md").read_text("utf-8")
+PAGE = (REPO_ROOT / "docs/modifying.md").read_text("utf-8")
 SHORT = "--train_iter 1 --batchsize 1 --crop_size 48 --nspix 4 --val_nspix 6 --nworkers 0 --device cpu"
 
 

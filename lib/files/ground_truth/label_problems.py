@@ -92,8 +92,8 @@ def _find_reason(file: Path, *, is_named: bool) -> str:
     if suffix in VECTOR_SUFFIXES:
         return "has no polygon inside an image of that name; `label_sources` can assign it to other images"
     if suffix in (".zip", *DRAWN_SUFFIXES):
-        return "has no outlines or masks of the image in a supported format; see docs/training.md"
-    return "has an unsupported format; export label maps as PNG or TIFF, or see docs/training.md"
+        return "has no outlines or masks of the image in a supported format; see docs/formats.md"
+    return "has an unsupported format; export label maps as PNG or TIFF, or see docs/formats.md"
 
 
 def reject_copies(labels: Labelled, sources: Sequence[str]) -> None:
