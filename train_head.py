@@ -58,8 +58,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--encoder",
         metavar="NAME",
-        help="use this frozen encoder, such as one that you have added to lib/networks, see docs/modifying.md; "
-        f"default: that of --init_weights, else {DEFAULT_ENCODER}",
+        help="use this frozen encoder, such as one that you have added to lib/networks, see "
+        f"docs/modifying.md; default: that of --init_weights, else {DEFAULT_ENCODER}",
     )
     return parser
 
