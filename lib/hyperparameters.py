@@ -2,7 +2,7 @@
 
 from typing import NamedTuple, Self
 
-# Scales of the published weights; weight files that store none imply them.
+# Scales of the published weights; checkpoints that store none imply them.
 DEFAULT_COLOR_SCALE = 0.26
 DEFAULT_POS_SCALE = 10.0
 DEFAULT_OPTFLOW_SCALE = 15.0
@@ -15,7 +15,7 @@ DEFAULT_N_ITER = 5  # iterations of the clustering
 # Largest width of fine superpixels, in pixels, while extra channels guide them. Wider ones leak across the
 # boundaries that RGB hardly shows, and narrower ones take more time.
 DEFAULT_FINE_WIDTH = 12.0
-MIN_SIZE_SHARE = 0.06  # smaller components are merged, as a share of the mean requested superpixel size
+MIN_SIZE_SHARE = 0.06  # of the mean requested superpixel size; smaller components are merged
 _MAX_FINE_PIXELS = 640 * 360  # Such a frame takes no longer than a frame of 720p, which is halved.
 
 

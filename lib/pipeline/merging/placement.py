@@ -67,6 +67,7 @@ class Placement(NamedTuple):
         `steps` are those of `PixelMaps`, and `shape` is the height and the width of the doubled maps.
         """
         (height, width), contours = labels.shape[-2:], graph.contours
+        assert contours is not None
         if graph.extra_contours is not None:
             contours = (contours + graph.extra_contours).clip(max=1)
         # The window of a crack must lie within its image.
