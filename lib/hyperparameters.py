@@ -8,7 +8,7 @@ DEFAULT_POS_SCALE = 10.0
 DEFAULT_OPTFLOW_SCALE = 15.0
 START_POS_SCALE = 5.0  # of a model that is trained from random weights
 
-N_MID_CHANNELS = 64  # of the inner convolutions, as in the paper
+N_MID_CHANNELS = 64  # hidden channels of the feature network, as in the paper
 DEFAULT_N_LEARNED_FEATURES = 15
 DEFAULT_N_EXTRA_FEATURES = 10
 DEFAULT_N_ITER = 5  # iterations of the clustering

@@ -1,6 +1,5 @@
 """Segment images or frames of one size in batches on a GPU, while threads read and write the others."""
 
-import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
@@ -12,9 +11,7 @@ from lib.runtime.errors import InputError, RunError, may_be_out_of_memory
 from lib.runtime.signals import stop_flag
 from lib.runtime.threads import Mapper
 from lib.segmentation.result import Superpixels
-from lib.segmentation.segmenter import Segmenter, count_batch, segment_on_device
-
-_MAX_PIXELS = 2**24  # of the images of a batch; the host holds about four batches at a time
+from lib.segmentation.segmenter import Segmenter, segment_on_device
 
 
 class Task(NamedTuple):
@@ -23,14 +20,6 @@ class Task(NamedTuple):
     item: Any
     picture: Picture | None = None
     superpixels: Superpixels | None = None
-
-
-def choose_batch_size(segmenter: Segmenter, request: Request, shape: tuple[int, ...], n_images: int) -> int:
-    """Return how many of some images (H, W) form a batch; 0 if each one should run alone."""
-    size = min(n_images, max(1, _MAX_PIXELS // math.prod(shape)))
-    with suppress(InputError):  # Each image reports this error itself.
-        return min(size, count_batch(segmenter, size, shape, request) // 2)  # Two batches may run at once.
-    return 0
 
 
 def segment_in_advance(

@@ -6,14 +6,14 @@ from itertools import chain
 import numpy as np
 
 from lib.files.videos import Video
-from lib.jobs.batching import Task, choose_batch_size, segment_in_advance
+from lib.jobs.batching import Task, segment_in_advance
 from lib.optflow.settings import FlowSettings
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.regions.region_graph import RegionGraph
 from lib.runtime.threads import Mapper
-from lib.segmentation.segmenter import Segmenter, at_base_resolution
+from lib.segmentation.segmenter import Segmenter, at_base_resolution, choose_batch_size
 from lib.video.frames import Frame, FrameFiles, open_frames
 from lib.video.tracking import TrackedFrame, TrackedSuperpixels, Tracker
 

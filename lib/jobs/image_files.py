@@ -18,7 +18,7 @@ from lib.cell_grid import check_n_spixels
 from lib.datasets.sources import Sources, read_inputs
 from lib.files.atomic import locked, own_folder, prepare_out_dir
 from lib.files.images import DEFAULT_READER, ImageReader, read_image_shape
-from lib.jobs.batching import Task, choose_batch_size, segment_in_advance
+from lib.jobs.batching import Task, segment_in_advance
 from lib.jobs.options import ImageOptions, describe_counts
 from lib.jobs.planning import (
     RESULT_FILE,
@@ -38,7 +38,7 @@ from lib.runtime.notices import hides_progress, working_on
 from lib.runtime.ranks import gather, is_first_rank, n_ranks, rank, together
 from lib.runtime.signals import preparing_run, stop_flag
 from lib.runtime.threads import count_threads, worker_threads
-from lib.segmentation.segmenter import Segmenter
+from lib.segmentation.segmenter import Segmenter, choose_batch_size
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from lib.networks.head import Head
 from lib.pipeline.arrays import Array, as_array, cast, sum_at
 from lib.pipeline.encoding.encoder import PixelMaps
-from lib.pipeline.merging.hierarchy import build_hierarchy, merges_batches
+from lib.pipeline.merging.hierarchy import merges_batches
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.scaling import ValueRange
@@ -159,10 +159,7 @@ def _finish_batch(stages: Stages, maps: PixelMaps) -> Segmented:
     # An image with too few regions has to be split further, which only works for a single one.
     if graph is None or sum_at(graph.parts, None, len(maps.features)).min() <= plan.n_spixels:
         return Segmented.of([stages.finish(image) for image in maps.split()])
-    with stages.encoder.stopwatch.stage("merging", on_device=True):
-        labels, hierarchy = build_hierarchy(
-            maps, graph, plan.n_spixels, None, with_placement=stages.with_placement
-        )
+    labels, hierarchy = stages.merge(maps, graph, plan.n_spixels)
 
     def assemble() -> Iterator[Superpixels]:
         images, arrays = maps.split(), as_array(cast(labels, "int32"))

@@ -1,7 +1,9 @@
 """Segment an image in memory in three stages: encode, oversegment, merge. All scripts use this class."""
 
 import copy
+import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -39,10 +41,11 @@ from lib.runtime.workers import SentByValue
 from lib.segmentation.batches import count_on_device, run_in_chunks, segment_chunks, segment_pictures
 from lib.segmentation.preparation import prepare_image
 from lib.segmentation.result import Superpixels, paste_window
-from lib.segmentation.stages import Stages
+from lib.segmentation.stages import Stages, to_superpixels
 from model import SuperpixelModel
 
 _DEFAULT_COUNT = DefaultInt(200)
+_BATCH_PIXELS = 2**24  # of a batch of files or frames; the host holds about four such batches
 _LABELS, _SUPERPIXELS = attrgetter("labels"), attrgetter("superpixels")  # of `Segmented`
 
 
@@ -454,8 +457,8 @@ class Segmenter(SentByValue):
         Superpixels
             The superpixels at the size of the image, with their hierarchy.
         """
-        superpixels = self._select_stages().merge(maps, graph, to_count(n_spixels))
-        return paste_window(superpixels, maps.plan.window, maps.whole)
+        labels, hierarchy = self._select_stages().merge(maps, graph, to_count(n_spixels))
+        return paste_window(to_superpixels(maps, labels, hierarchy), maps.plan.window, maps.whole)
 
     def cluster(
         self, maps: PixelMaps, n_spixels: int, *, connected: bool = True, exact: bool = False
@@ -477,7 +480,7 @@ class Segmenter(SentByValue):
         stages = self._select_stages()
         plan = stages.planner(maps.whole, Request(to_count(n_spixels), connected=False), encoded=maps.plan)
         plan = plan._replace(request=plan.request._replace(connected=connected, exact=exact))
-        return paste_window(stages.cluster(maps, plan), plan.window, maps.whole)
+        return stages.finish(maps._replace(plan=plan))
 
     def is_merged(self, n_spixels: int) -> bool:
         """Return True if regions are merged, which makes the number of superpixels exact.
@@ -552,9 +555,13 @@ def plan_image(segmenter: Segmenter, picture: Picture, request: Request) -> Plan
     return segmenter._select_stages().planner(picture, request)
 
 
-def count_batch(segmenter: Segmenter, n_images: int, shape: tuple[int, ...], request: Request) -> int:
-    """Return how many images (H, W) `segment_on_device` should take at once; 0 if they need arrays."""
-    return count_on_device(segmenter._select_stages(), n_images, shape, request)
+def choose_batch_size(segmenter: Segmenter, request: Request, shape: tuple[int, ...], n_images: int) -> int:
+    """Return how many of some images (H, W) `segment_on_device` takes at once; 0 if they run alone."""
+    size = min(n_images, max(1, _BATCH_PIXELS // math.prod(shape)))
+    with suppress(InputError):  # Each image reports this error itself.
+        n_fitting = count_on_device(segmenter._select_stages(), size, shape, request)
+        return min(size, n_fitting // 2)  # Two batches may run at once.
+    return 0
 
 
 def segment_on_device(segmenter: Segmenter, images: list[Picture], request: Request) -> Iterator[Superpixels]:

@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from lib.networks.layers import append_features, upsample_cropped
+from lib.pipeline.arrays import Array
 from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps
 from lib.pipeline.merging.hierarchy import Hierarchy, build_hierarchy
 from lib.pipeline.merging.merge_cost import MergeCost
@@ -44,9 +45,8 @@ class Stages(NamedTuple):
         for name, known in (("within", picture.within), ("focus", picture.focus), ("focus", picture.points)):
             if known is not None and not plan.is_merged:
                 raise InputError("needs merges: connected superpixels, a fine factor above 1", parameter=name)
-        self.heap_anchors[:] = [
-            self.encoder.reserve_memory(len(picture.array) if picture.is_batch else 1, plan)
-        ]
+        n_images = len(picture.array) if picture.is_batch else 1
+        self.heap_anchors[:] = [self.encoder.reserve_memory(n_images, plan)]
         return plan, self.encoder.describe(picture, plan)
 
     def encode(self, picture: Picture, request: Request, given: Tensor | None = None) -> PixelMaps:
@@ -58,9 +58,11 @@ class Stages(NamedTuple):
         """Run the stages that follow the networks on a single image."""
         plan = maps.plan
         if plan.is_merged:
-            superpixels = self.merge(maps, self.oversegment(maps, plan), plan.n_spixels)
-        else:
-            superpixels = self.cluster(maps, plan)
+            labels, hierarchy = self.merge(maps, self.oversegment(maps, plan), plan.n_spixels)
+            superpixels = to_superpixels(maps, labels, hierarchy)
+        else:  # The clusters are the superpixels, without a hierarchy.
+            labels = self.clustering(plan).labels(maps)
+            superpixels = Superpixels(labels, maps.picture.original_rgb, plan.n_cells)
         return self.complete(superpixels, maps, given)
 
     def oversegment(self, maps: PixelMaps, plan: Plan) -> RegionGraph:
@@ -76,17 +78,10 @@ class Stages(NamedTuple):
             return graph
         return graph._replace(focus=sum_regions(graph.leaves, focus, len(graph.sizes)) / graph.sizes)
 
-    def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> Superpixels:
-        """Merge the fine regions of a single image."""
-        with self.encoder.stopwatch.stage("merging"):
-            labels, hierarchy = build_hierarchy(
-                maps, graph, n_spixels, self.merge_cost, with_placement=self.with_placement
-            )
-            return to_superpixels(maps, labels, hierarchy)
-
-    def cluster(self, maps: PixelMaps, plan: Plan) -> Superpixels:
-        """Return the clusters of a single image as superpixels without a hierarchy."""
-        return Superpixels(self.clustering(plan).labels(maps), maps.picture.original_rgb, plan.n_cells)
+    def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> tuple[Array, Hierarchy]:
+        """Merge the fine regions, and return the label maps with their hierarchy."""
+        with self.encoder.stopwatch.stage("merging", on_device=maps.picture.is_batch):
+            return build_hierarchy(maps, graph, n_spixels, self.merge_cost, is_placed=self.with_placement)
 
     def complete(self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
         """Add what was requested besides the labels, and restore the size of the whole image."""

@@ -11,14 +11,7 @@ from tqdm import tqdm
 
 from lib.apps.video_masks.mask_graph import MaskGraph
 from lib.apps.video_masks.propagation.propagator import Propagator, load_propagator
-from lib.apps.video_masks.regions import (
-    FrameRegions,
-    StageProgress,
-    average_maps,
-    find_shots,
-    link_frames,
-    no_progress,
-)
+from lib.apps.video_masks.regions import FrameRegions, StageProgress, find_shots, link_frames, no_progress
 from lib.apps.video_masks.sources import MEMORY_ADVICE
 from lib.apps.video_masks.supervoxels import merge_video
 from lib.files.videos import Video
@@ -148,11 +141,8 @@ def plan_frame(segmenter: Segmenter, shape: tuple[int, int]) -> tuple[int, int, 
     """Return the factor of the model for a frame (H, W), and about how many pixels and regions it keeps."""
     picture = Picture(np.broadcast_to(np.uint8(0), (*shape, 3)))
     plan = plan_image(at_base_resolution(segmenter), picture, Request(_count_spixels(picture)))
-    return (
-        plan.factor,
-        plan.area.n_pixels,
-        plan.n_guided_fine if segmenter.model.inputs.is_flow else plan.n_fine,
-    )
+    n_regions = plan.n_guided_fine if segmenter.model.inputs.is_flow else plan.n_fine
+    return plan.factor, plan.area.n_pixels, n_regions
 
 
 def oversegment_frame(
@@ -164,9 +154,7 @@ def oversegment_frame(
     maps = at_base_resolution(segmenter).encode(picture, n_spixels)
     graph = segmenter.oversegment(maps, n_spixels)
     regions = FrameRegions.from_stages(maps, graph, inputs.image.contrast, propagator.project)
-    if with_features:
-        regions = replace(regions, learned=average_maps(graph, learned_features(segmenter, maps)))
-    return regions
+    return regions.with_learned(learned_features(segmenter, maps)) if with_features else regions
 
 
 def _count_spixels(picture: Picture) -> int:

@@ -85,6 +85,10 @@ class FrameRegions:
             contrast=contrast,
         )
 
+    def with_learned(self, features: np.ndarray) -> Self:
+        """Return the regions with their means of the learned features (C, h, w)."""
+        return replace(self, learned=average_maps(self.graph, features))
+
     def __len__(self) -> int:
         return len(self.graph.sizes)
 
