@@ -35,7 +35,7 @@ from lib.runtime.device import network_inference
 
 # These values were chosen on BSDS500 val, with a network that was trained on BSDS500 train.
 _MIN_STRENGTH = 0.1  # of the boundary map at a crack; 0.2 is faster, but costs 0.0002 ASA
-_MAX_STEP = 0.5  # A stronger step of an extra channel is more exact than the network, and keeps its boundary.
+_MAX_STEP = 0.25  # A stronger step of an extra channel keeps its boundary. Sparse depth gives about 0.45.
 _MIN_AREA = 0.2  # of the mean area. A smaller superpixel loses no pixel, because thin ones would wear down.
 _SMOOTHNESS = 0.01  # added to the rating of a move for each neighbor that the pixel gains
 _N_SWEEPS = 3  # A sweep moves a boundary by at least one pixel, and the ratings reach three.
