@@ -187,7 +187,7 @@ def test_it_exports(tmp_path):
 @pytest.mark.release
 def test_the_example_of_the_manual(bsds_root, tmp_path):
     """Add the file to a copy of the repository, and run the command with fewer and smaller crops."""
-    section = METHOD_PAGE.split("### Adding a feature network\n")[1].split("\n##")[0]
+    section = METHOD_PAGE.split("## Adding a feature network\n")[1].split("\n##")[0]
     source, command = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")
     (tmp_path / "trained_models").symlink_to(REPO_ROOT / "trained_models")

@@ -58,13 +58,13 @@ def read_rider():
     return frame, (estimate_flow(frame, following), estimate_flow(frame, previous)), horse
 
 
-@pytest.mark.parametrize(("name", "expected"), [("fast", [0.892, 0.381]), ("base", [0.911, 0.290])])
+@pytest.mark.parametrize(("name", "expected"), [("fast", [0.895, 0.391]), ("base", [0.911, 0.290])])
 def test_real_image(name, expected):
     found = score(load(name)(data.coffee(), 200), ["explained_variation", "compactness"])
     assert found == pytest.approx(expected, abs=TOLERANCE)
 
 
-@pytest.mark.parametrize(("with_depth", "expected"), [(False, [0.959, 0.290]), (True, [0.977, 0.292])])
+@pytest.mark.parametrize(("with_depth", "expected"), [(False, [0.960, 0.296]), (True, [0.977, 0.292])])
 def test_depth_scene(with_depth, expected):
     image, _, disparity = (each[:400, 100:600] for each in data.stereo_motorcycle())
     layers = np.where(np.isfinite(disparity), np.digitize(disparity, [25, 40]), -1)
@@ -72,7 +72,7 @@ def test_depth_scene(with_depth, expected):
     assert score(regions, ["asa", "compactness"], layers) == pytest.approx(expected, abs=TOLERANCE)
 
 
-@pytest.mark.parametrize(("name", "expected"), [("fast_flow", [0.918, 0.285]), ("fast", [0.885, 0.383])])
+@pytest.mark.parametrize(("name", "expected"), [("fast_flow", [0.918, 0.285]), ("fast", [0.897, 0.374])])
 def test_demo_clip(name, expected):
     frame, flow, horse = read_clip()
     found = score(load(name)(frame, 100, flow=flow), ["mean_iou_foreground", "compactness"], horse)

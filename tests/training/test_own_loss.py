@@ -43,7 +43,7 @@ def test_a_listed_weight_asks_for_the_raw_channels(weight, monkeypatch):
 @pytest.mark.usefixtures("bsds_root")
 @pytest.mark.parametrize("script", ["train_base_model.py", "train_optflow_composite_model.py"])
 def test_the_added_term_is_an_option_and_a_part_of_the_loss(script, davis_root, tmp_path):
-    section = PAGE.split("### Adding a loss term\n")[1].split("\n##")[0]
+    section = PAGE.split("## Adding a loss term\n")[1].split("\n##")[0]
     diff, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     (command,) = (line for line in commands.splitlines() if script in line)
     shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")

@@ -162,7 +162,7 @@ def test_frames_of_16_bits_can_be_downsampled():
 def test_threads_do_not_change_the_masks(source, monkeypatch):
     expected = find(source)
     for module in ("sampling", "mask_graph"):
-        monkeypatch.setattr(f"lib.video.{module}.count_threads", lambda *_: 3)
+        monkeypatch.setattr(f"lib.apps.video_masks.{module}.count_threads", lambda *_: 3)
     assert np.mean(find(open_source(FRAMES)) == expected) > 0.9999
 
 
