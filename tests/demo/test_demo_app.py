@@ -512,6 +512,7 @@ def test_a_picture_that_fails_to_load_takes_no_click_and_loads_again(page):
     assert browser.command.input_value().count("--click") == 2
 
 
+@pytest.mark.release
 def test_superpixels_with_focus_and_depth(page, tmp_path):
     image_rgb = make_quadrants(184, 120)[0]  # The picture of this tall image has margins at its sides.
     depth = 1000 + 500 * (np.hypot(*(np.indices((184, 120)) - 60)) < 35).astype(np.uint16)
@@ -540,6 +541,7 @@ def test_superpixels_with_focus_and_depth(page, tmp_path):
     assert not np.array_equal(with_depth, rgb_only)
 
 
+@pytest.mark.release
 def test_depth_and_its_error_end_with_their_image(page, tmp_path):
     depth = np.pad(np.uint8(90 + 20 * make_quadrants(40, 72)[1]), 10)
     Image.fromarray(depth).save(tmp_path / "holes.png")
@@ -569,6 +571,7 @@ def test_depth_and_its_error_end_with_their_image(page, tmp_path):
     assert not [body for body in requests if b"second.png" in body and b"depth.png" in body]
 
 
+@pytest.mark.release
 def test_a_name_with_accents_is_drawn(page):
     """Letters that the font lacks would all be the same box."""
     browser, visualizations = Browser(page, 1366, 768), set()
@@ -611,6 +614,7 @@ def test_a_small_object_on_a_phone(page, tmp_path):
     browser.expect(browser.button).to_be_disabled()
 
 
+@pytest.mark.release
 def test_two_objects_are_propagated_and_corrected(page, tmp_path):
     """The correction adds a square to the second object, which started in a later frame than the first."""
     frames, truth = make_two_disks(6)
@@ -732,6 +736,7 @@ def test_a_download_is_continued_and_a_double_click_deletes_one_object(page, tmp
     np.testing.assert_array_equal(browser.download_masks(tmp_path / "later"), saved * (saved == 2))
 
 
+@pytest.mark.release
 def test_the_chosen_format_and_merge_target_hold_and_a_cutout_saves_no_work(page, tmp_path):
     browser = Browser(page, 1366, 768)
     browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
@@ -916,6 +921,7 @@ def test_the_page_asks_before_it_discards_work_and_says_if_it_is_gone(page, tmp_
     browser.expect(page.locator("#notice")).to_contain_text("The work of this page is gone")
 
 
+@pytest.mark.release
 def test_undo_and_redo_take_a_rename_as_a_step(page, tmp_path):
     browser = Browser(page, 1366, 768)
     browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
@@ -949,6 +955,7 @@ def test_undo_and_redo_take_a_rename_as_a_step(page, tmp_path):
     assert browser.questions == ["confirm"]
 
 
+@pytest.mark.release
 def test_an_object_that_is_painted_over_leaves_the_list(page, tmp_path):
     browser, options = Browser(page, 1366, 768), page.get_by_role("option")
     browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
@@ -965,6 +972,7 @@ def test_an_object_that_is_painted_over_leaves_the_list(page, tmp_path):
     browser.expect(options).to_have_text([re.compile("object 1"), re.compile("object 2")])
 
 
+@pytest.mark.release
 def test_an_object_without_pixels_is_gone_from_an_image(page, tmp_path):
     browser, kind = Browser(page, 1366, 768), page.get_by_label("File to download")
     browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
@@ -988,6 +996,7 @@ def test_an_object_without_pixels_is_gone_from_an_image(page, tmp_path):
         browser.expect(browser.button).to_have_text(re.compile("overlay" if button == "right" else "disks.0"))
 
 
+@pytest.mark.release
 def test_a_focus_click_keeps_the_download_and_another_download_ends_an_error(page, tmp_path):
     browser = Browser(page, 1366, 768)
     browser.upload(make_two_disks(1)[0][0], tmp_path / "disks.png")
@@ -1003,6 +1012,7 @@ def test_a_focus_click_keeps_the_download_and_another_download_ends_an_error(pag
     browser.wait_for_command("--focus.*save_labels")
 
 
+@pytest.mark.release
 def test_the_page_names_a_takeover_and_forgets_an_erased_object(page, tmp_path):
     browser, stroke = Browser(page, 1366, 768), ((0.05, 0.9), (0.2, 0.9))
     browser.upload_video(make_two_disks(5)[0], tmp_path / "clip.mp4")
@@ -1037,6 +1047,7 @@ def test_the_page_names_a_takeover_and_forgets_an_erased_object(page, tmp_path):
     browser.wait_for_banner("Loaded 1 object.")
 
 
+@pytest.mark.release
 def test_a_download_has_the_number_that_was_just_typed(page, tmp_path):
     browser, count = Browser(page, 1366, 768), page.get_by_label("number input for Superpixels")
     browser.download("Superpixels: label map", "--save_labels", tmp_path)
@@ -1115,6 +1126,7 @@ def test_an_error_is_visible_and_keeps_the_image_and_the_chosen_input(page, tmp_
     browser.wait_for_banner("wrong.pth")
 
 
+@pytest.mark.release
 def test_a_damaged_image_does_not_close_the_video(page, tmp_path):
     browser = Browser(page, 390, 844)
     browser.upload_video(make_two_disks(2)[0], tmp_path / "clip.mp4")

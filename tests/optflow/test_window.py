@@ -178,6 +178,7 @@ def test_only_slow_objects_get_the_advice(motion, options, n_lines, tmp_path, ca
     assert caplog.text.count("--frame_gap") == n_lines
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(("speed", "noise", "is_slow"), [(0.2, 2, True), (0, 8, False)])
 def test_the_advice_reaches_hd_videos(speed, noise, is_slow, tmp_path, caplog):

@@ -394,6 +394,7 @@ def test_the_flow_of_davis_is_estimated(davis_root):
     assert [row["images"] for row in results["DAVIS both.txt"]] == [4, 4, 4]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_training_and_evaluation_take_a_gap_and_keep_it_when_resumed(caplog, capsys):
     for seed, name in enumerate(["bay", "reef"]):

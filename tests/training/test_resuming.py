@@ -55,6 +55,7 @@ def test_a_contradiction_names_the_option_of_the_training_script(capsys):
     assert "--labels ['data/labels'] contradicts" in error
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "option"),

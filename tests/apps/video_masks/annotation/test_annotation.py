@@ -198,6 +198,7 @@ def test_a_cancelled_propagation_changes_nothing(empty):
     assert empty.propagate()[6].any()
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_gpu_gives_the_masks_of_a_cpu(found, gpu):
     annotation = VideoAnnotation(Segmenter.from_checkpoint("fast_flow", device=gpu), FRAMES)

@@ -51,6 +51,7 @@ def apply(annotation, method, label, other=None, thing=None):
             annotation.remove(label)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @SEEDED
 @given(st.booleans(), st.lists(EDIT | CLICK, min_size=3, max_size=6))

@@ -100,6 +100,7 @@ PARTING = [
 ]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("paths", [PASSING, PARTING], ids=["they pass each other", "they start together"])
 def test_objects_that_touch_for_a_while_keep_their_own_labels(paths):

@@ -19,6 +19,7 @@ def test_labels_stay_with_their_objects(situation):
     assert score(situation, seed=0) > 0.9
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_twin_that_enters_later_is_always_told_apart():
     assert all(score("twin enters later", seed) for seed in range(1, 4))
