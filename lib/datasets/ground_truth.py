@@ -10,7 +10,7 @@ from skimage.measure import label
 
 from lib.datasets.base import FileDataset, check_image
 from lib.datasets.folder import FolderDataset
-from lib.datasets.scribbles import is_scribbled
+from lib.datasets.scribbles import is_scribbled, may_be_camouflaged
 from lib.files.ground_truth.meaning import UNUSED_LABEL
 from lib.files.images import is_image, read_image_shape
 from lib.runtime.defaults import VOID
@@ -65,14 +65,17 @@ def check_objects(dataset: FileDataset, name: str, *, is_resumed: bool = False, 
         logger.warning("%s", text)
 
 
-def check_scribbles(*datasets: FolderDataset) -> None:
+def check_scribbles(*datasets: FolderDataset, allows_camouflage: bool = True) -> None:
     """Raise an InputError if the ground truth is strokes or sample polygons on a label that is not void.
 
-    Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries.
+    Complete masks of camouflaged objects look similar, unless an extra channel shows their boundaries. With
+    `allows_camouflage`, binary masks pass if their shapes have the color of their image. Read as samples,
+    they would have a single class, which distinguishes nothing.
     """
     if any(each.ignore_label in (0, UNUSED_LABEL) or each.background is not None for each in datasets):
         return
     n_judged, scribbled = 0, []  # the name and the background of such images, and whether they have void
+    classes, n_camouflaged = set(), 0
     for dataset in datasets:
         for idx in _sample_indices(dataset):
             # Most masks pass by the image alone, so the flow and the extra channels are read later.
@@ -82,11 +85,15 @@ def check_scribbles(*datasets: FolderDataset) -> None:
             if _has_two_labels(labels) and not (may_be_sparse and np.mean(labels == VOID) > 1 / 2):
                 n_judged += 1
                 background, is_object = _find_objects(labels)
+                classes.update(np.unique(labels[is_object]).tolist())
                 if is_scribbled(image, background, is_object) and (
                     not dataset.extras or is_scribbled(dataset[idx], background, is_object)
                 ):
                     scribbled.append((image.name, background, VOID in labels))
-    if len(scribbled) <= _MAX_SCRIBBLED_FRACTION * n_judged:
+                    is_mask = all(map(is_image, dataset.label_files[idx]))  # Polygons lose their classes.
+                    n_camouflaged += is_mask and may_be_camouflaged(image.image_rgb, is_object)
+    n_tolerated = n_camouflaged if allows_camouflage and len(classes) == 1 else 0
+    if len(scribbled) - n_tolerated <= _MAX_SCRIBBLED_FRACTION * n_judged:
         return
 
     name, unlabeled, has_void = scribbled[0]

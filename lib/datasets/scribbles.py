@@ -35,6 +35,14 @@ def is_scribbled(image: SegmentedImage, background: int, is_object: np.ndarray) 
     )
 
 
+def may_be_camouflaged(image_rgb: np.ndarray, is_object: np.ndarray) -> bool:
+    """Return True for wide shapes with the mean color of their image, which stand for no part of it."""
+    shapes, planes = label(is_object), np.moveaxis(image_rgb, 2, 0).astype(np.float32)
+    means, spreads = _measure_shapes(planes, shapes, shapes.max() + 1)
+    is_distinct = (np.abs(means - planes.mean(axis=(1, 2))) > _MAX_PLACED_CONTRAST * spreads).any(axis=1)
+    return bool(2 * is_distinct[shapes].sum() <= is_object.sum()) and not _are_strokes(is_object)
+
+
 def _ignores_edges(
     labels: np.ndarray, is_object: np.ndarray, is_background: np.ndarray, channels: np.ndarray
 ) -> bool:

@@ -98,7 +98,7 @@ def test_a_coarse_road_is_not_a_sample_polygon(tmp_path, caplog, columns, is_dou
     assert "sample polygons" not in caplog.text
     assert "no effect" not in caplog.text
     with pytest.raises(InputError, match="sample polygons") if is_doubtful else nullcontext():
-        check_scribbles(FolderDataset(tmp_path))
+        check_scribbles(FolderDataset(tmp_path), allows_camouflage=False)
 
 
 def test_large_textured_samples_stop_the_classifier(tmp_path, capsys, monkeypatch):
@@ -188,13 +188,17 @@ def test_a_loose_outline_is_not_a_sample_polygon(tmp_path, caplog):
     assert "sample polygons" not in caplog.text
 
 
-@pytest.mark.parametrize("has_two_areas", [False, True])
-def test_a_large_shape_without_edges_may_be_a_sample(tmp_path, has_two_areas):
+@pytest.mark.parametrize(("has_two_areas", "n_classes"), [(False, 1), (False, 2), (True, 1)])
+def test_a_large_shape_without_edges_may_be_a_sample(tmp_path, has_two_areas, n_classes):
     rows, cols = np.indices((64, 128))
     image = (
         np.random.default_rng(0).normal(80, 6, (64, 128, 3)) + 120 * has_two_areas * (cols > 64)[..., None]
     )
-    dataset = FolderDataset(write_dataset(tmp_path, image, 1 * (np.hypot(rows - 32, cols - 30) < 20)))
-    with pytest.raises(InputError, match="sample polygons"):
+    labels = sum((1 + idx) * (np.hypot(rows - 32, cols - 30 - 64 * idx) < 20) for idx in range(n_classes))
+    dataset = FolderDataset(write_dataset(tmp_path, image, labels))
+    is_camouflaged = n_classes == 1 and not has_two_areas
+    with nullcontext() if is_camouflaged else pytest.raises(InputError, match="sample polygons"):
         check_scribbles(dataset)
+    with pytest.raises(InputError, match="sample polygons"):
+        check_scribbles(dataset, allows_camouflage=False)
     check_scribbles(FolderDataset(tmp_path, ignore_label=-1))

@@ -56,7 +56,7 @@ def fit_and_evaluate(
     is_test = np.array(find_splits(dataset)) == TEST
     is_fitted = ~is_test | is_test.all()
     fitted_set = dataset.subset(np.flatnonzero(is_fitted).tolist())
-    check_scribbles(fitted_set)
+    check_scribbles(fitted_set, allows_camouflage=False)  # It cannot find what no channel shows.
     survey_objects({str(dataset.root): fitted_set})
     examples = read_examples(reader, classes)
     fitted = list(compress(examples, is_fitted))
