@@ -18,6 +18,7 @@ from lib.datasets.davis import DAVISDataset
 from lib.evaluation.label_folders import LabelFolder, check_superpixels
 from lib.files.ground_truth.label_maps import read_label_map
 from lib.metrics import score_label_maps
+from lib.networks.detector import ContourNetwork
 from lib.runtime.errors import InputError
 from lib.segmentation.segmenter import Segmenter
 
@@ -196,3 +197,20 @@ def test_labels_that_a_colormap_has_merged_are_rejected(colormap, n_labels, is_m
     imsave(file, np.arange(n_labels).reshape(-1, 10).repeat(3, 0).repeat(3, 1), cmap=colormap)
     with pytest.raises(InputError, match="colors of a colormap") if is_merged else nullcontext():
         check_superpixels(read_label_map(file), file)
+
+
+@pytest.mark.slow
+def test_folders_of_the_same_images_share_the_detector(argv, monkeypatch):
+    calls, encode = [], ContourNetwork._encode
+    monkeypatch.setattr(ContourNetwork, "_encode", lambda *inputs: calls.append(1) or encode(*inputs))
+    for name, counts in {"a": {"100": 5, "101": 7}, "b": {"102": 9}, "c": {"100": 8, "101": 6}}.items():
+        write_stripes(name, counts)
+    argv += ["--base_model_weights=fast", "--out_dir=results"]
+    eval_base_model.main([*argv[:-1], "--compare", "a", "b", "c"])
+    assert len(calls) == 2 + 1 + 4  # for the images of a and c, of b, and of the dataset
+
+    (alone,) = eval_base_model.main([*argv, "--compare", "c"]).values()
+    (extended,) = eval_base_model.main([*argv, "--resume", "--compare", "a", "b", "c"]).values()
+    counts = {row["method"]: row["n_spixels"] for row in extended}
+    assert [counts[f"base@{name}"] for name in "abc"] == [6, 9, 7]
+    assert alone[-1] == extended[-1]
