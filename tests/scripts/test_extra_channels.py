@@ -1,5 +1,7 @@
 """Composite models of any extra channel, from the command line: training, evaluation and inference."""
 
+import shutil
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -11,6 +13,7 @@ from helpers import fails_with, make_quadrants
 from lib.checkpoints.weights import load_model, save_checkpoint
 from lib.runtime.errors import RunError
 from lib.segmentation.segmenter import Segmenter
+from lib.training.build_models import build_channel_composite
 from model import CompositeSSNModel
 
 TRAINING = [
@@ -71,8 +74,16 @@ def test_depth(scenes, base_weights, capsys):
     assert not (scenes / "new").exists()
 
 
-@pytest.mark.parametrize(("depth", "height"), [("depth", "height"), ("left/values", "right/values")])
-def test_weights_know_order_and_missing_value(scenes, base_weights, caplog, depth, height):
+@pytest.mark.parametrize(
+    ("depth", "height", "trained"),
+    [
+        ("depth", "height", "depth, height"),
+        ("left/values", "right/values", "left/values, right/values"),
+        ("depth", "height", "distance, height"),
+        ("depth", "height", "depth, elevation"),
+    ],
+)
+def test_weights_know_order_and_missing_value(scenes, base_weights, caplog, depth, height, trained):
     """Depth and height are stored as 0 where they are unknown, and one file is damaged."""
     for name, axis in ((depth, 0), (height, 1)):
         (scenes / name).mkdir(exist_ok=True, parents=True)
@@ -82,7 +93,7 @@ def test_weights_know_order_and_missing_value(scenes, base_weights, caplog, dept
             np.save(f"{name}/{idx}.npy", values)
     base = load_model(base_weights)
     model = CompositeSSNModel.on_top_of(base.model, 3, n_extra_channels=2)
-    units = {"extra_mean": [130.0, 145.0], "extra_std": [17.0, 27.0], "extra_name": f"{depth}, {height}"}
+    units = {"extra_mean": [130.0, 145.0], "extra_std": [17.0, 27.0], "extra_name": trained}
     scales = base.scales._replace(extra_scale=5.0, extra_missing=0.0, **units)
     settings = base._replace(model=model, scales=scales).settings()
     save_checkpoint({"weights": model.state_dict(), **settings}, scenes / "two.pth")
@@ -97,6 +108,16 @@ def test_weights_know_order_and_missing_value(scenes, base_weights, caplog, dept
     assert not (scenes / "labels/0.npy").exists()
     for idx in (1, 2):
         np.testing.assert_array_equal(np.load(f"labels/{idx}.npy"), np.load(f"expected/{idx}.npy"))
+
+
+@pytest.mark.parametrize("trained", ["height, depth", "distance, depth"])
+def test_training_does_not_continue_with_swapped_channels(scenes, trained, capsys):
+    shutil.copytree("depth", "height")
+    composite = build_channel_composite(load_model("fast"), 2)
+    settings = composite._replace(scales=composite.scales._replace(extra_name=trained)).settings()
+    save_checkpoint({"weights": composite.model.state_dict(), **settings}, scenes / "two.pth")
+    argv = [*TRAINING, "--data_root=photos", "--init_weights=two.pth", "--extra", "depth", "height"]
+    assert f"takes {trained} in this order" in fails_with(train_optflow_composite_model.main, argv, capsys)
 
 
 def test_options_of_channels(scenes, composite_weights, capsys):
