@@ -1,12 +1,15 @@
-"""Plot ASA and boundary recall over the number of superpixels, from the summary.csv of an evaluation.
+"""Plot ASA and boundary recall over the number of superpixels, from a table of an evaluation.
 
-This command draws the figure of the README:
+The table is summary.csv, or comparisons.csv for label folders. Folders such as CDS_216 and CDS_600 form one
+curve. These commands draw the figures of the README and of the results:
 
     python -m benchmarks.plot_curves benchmarks/results/bsds500_summary.csv --out docs/curves.png
+    python -m benchmarks.plot_curves benchmarks/results/bsds500_learned.csv --out docs/learned.png
 """
 
 import argparse
 import csv
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -22,15 +25,17 @@ def main(argv: Sequence[str] | None = None) -> Figure:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("summary", type=Path, help="read this summary.csv of an evaluation on one dataset")
+    parser.add_argument("summary", type=Path, help="read this table of an evaluation on one dataset")
     parser.add_argument("--out", type=Path, default=Path("curves.png"), help="write the figure to this file")
     args = parser.parse_args(argv)
     with args.summary.open(encoding="utf-8-sig", newline="") as file:
-        rows = [row for row in csv.DictReader(file) if not row["video"]]
+        rows = [row for row in csv.DictReader(file) if not row.get("video") and " - " not in row["method"]]
 
     methods: dict[str, list[dict[str, str]]] = {}
-    for row in sorted(rows, key=lambda row: float(row["requested"])):
-        methods.setdefault(row["model"] or row["method"], []).append(row)
+    for row in rows:
+        methods.setdefault(row.get("model") or re.sub(r"@.*|_\d+$", "", row["method"]), []).append(row)
+    for runs in methods.values():
+        runs.sort(key=lambda run: float(run["n_spixels"]))
     panels: dict[str, dict[str, Curve]] = {title: {} for title in PANELS}
     for title, metric in PANELS.items():
         for name, runs in methods.items():

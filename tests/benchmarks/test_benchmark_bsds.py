@@ -1,5 +1,7 @@
 """The benchmarks of curves, ablations, batches and narrow superpixels run on a miniature BSDS500."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -17,6 +19,20 @@ def test_curves_show_every_method_at_its_measured_numbers(bsds_root, tmp_path):
     curves = {line.get_label(): line.get_xydata().tolist() for line in panels[0].lines}
     assert list(curves) == ["fast", "grid"]
     assert curves["fast"] == sorted([row["n_spixels"], row["asa"]] for row in rows if row["method"] == "base")
+
+
+def test_label_folders_of_one_method_form_a_curve(bsds_root, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for count in (9, 4):
+        Path(f"theirs_{count}").mkdir()
+        np.save(f"theirs_{count}/100.npy", np.broadcast_to(np.arange(92) * count // 92, (60, 92)))
+    options = [f"--bsds_root={bsds_root}", "--bsds_split=train", "--base_model_weights=ours=fast"]
+    eval_base_model.main([*options, "--nspix=6", "--out_dir=results", "--compare", "theirs_9", "theirs_4"])
+    lines = plot_curves.main(["results/comparisons.csv"]).axes[0].lines
+    assert {line.get_label(): line.get_xdata().tolist() for line in lines} == {
+        "theirs": [4, 9],
+        "ours": [4, 9],
+    }
 
 
 def test_every_ablation_changes_the_superpixels(bsds_root, capsys):
