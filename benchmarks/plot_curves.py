@@ -32,8 +32,11 @@ def main(argv: Sequence[str] | None = None) -> Figure:
         rows = [row for row in csv.DictReader(file) if not row.get("video") and " - " not in row["method"]]
 
     methods: dict[str, list[dict[str, str]]] = {}
+    folders: dict[str, str] = {}  # A model is drawn only at the counts of the first method that it matches.
     for row in rows:
-        methods.setdefault(row.get("model") or re.sub(r"@.*|_\d+$", "", row["method"]), []).append(row)
+        name, _, folder = re.sub(r"_\d+$", "", row["method"]).partition("@")
+        if folders.setdefault(name, folder) == folder:
+            methods.setdefault(row.get("model") or name, []).append(row)
     for runs in methods.values():
         runs.sort(key=lambda run: float(run["n_spixels"]))
     panels: dict[str, dict[str, Curve]] = {title: {} for title in PANELS}

@@ -23,16 +23,15 @@ def test_curves_show_every_method_at_its_measured_numbers(bsds_root, tmp_path):
 
 def test_label_folders_of_one_method_form_a_curve(bsds_root, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for count in (9, 4):
-        Path(f"theirs_{count}").mkdir()
-        np.save(f"theirs_{count}/100.npy", np.broadcast_to(np.arange(92) * count // 92, (60, 92)))
+    folders = {"theirs_9": 9, "theirs_4": 4, "others_5": 5}
+    for folder, count in folders.items():
+        Path(folder).mkdir()
+        np.save(f"{folder}/100.npy", np.broadcast_to(np.arange(92) * count // 92, (60, 92)))
     options = [f"--bsds_root={bsds_root}", "--bsds_split=train", "--base_model_weights=ours=fast"]
-    eval_base_model.main([*options, "--nspix=6", "--out_dir=results", "--compare", "theirs_9", "theirs_4"])
+    eval_base_model.main([*options, "--nspix=6", "--out_dir=results", "--compare", *folders])
     lines = plot_curves.main(["results/comparisons.csv"]).axes[0].lines
-    assert {line.get_label(): line.get_xdata().tolist() for line in lines} == {
-        "theirs": [4, 9],
-        "ours": [4, 9],
-    }
+    counts = {line.get_label(): line.get_xdata().tolist() for line in lines}
+    assert counts == {"theirs": [4, 9], "ours": [4, 9], "others": [5]}
 
 
 def test_every_ablation_changes_the_superpixels(bsds_root, capsys):
