@@ -10,6 +10,13 @@ from lib.runtime.defaults import PLACEMENT_WEIGHTS
 _N_INPUTS, _N_HIDDEN, _N_OUTPUTS = 46, 48, 12
 
 
+class _Linear(nn.Linear):
+    def reset_parameters(self) -> None:
+        # On the meta device, the initialization imports SymPy, which takes longer than segmenting an image.
+        if not self.weight.is_meta:
+            super().reset_parameters()
+
+
 class PlacementNetwork(nn.Sequential):
     """A perceptron that rates the 6x2 pixels around each crack between two superpixels A and B.
 
@@ -19,11 +26,11 @@ class PlacementNetwork(nn.Sequential):
 
     def __init__(self) -> None:
         super().__init__(
-            nn.Linear(_N_INPUTS, _N_HIDDEN),
+            _Linear(_N_INPUTS, _N_HIDDEN),
             nn.ReLU(),
-            nn.Linear(_N_HIDDEN, _N_HIDDEN),
+            _Linear(_N_HIDDEN, _N_HIDDEN),
             nn.ReLU(),
-            nn.Linear(_N_HIDDEN, _N_OUTPUTS),
+            _Linear(_N_HIDDEN, _N_OUTPUTS),
             nn.Tanh(),
         )
 
