@@ -1,4 +1,4 @@
-"""The rows of the tables of videos follow from the stored scores of the single videos."""
+"""The rows of the tables of videos and of learned methods follow from the stored scores."""
 
 import csv
 from functools import cache
@@ -107,10 +107,25 @@ def test_every_method_has_a_score_for_every_video(dataset, n_videos):
     ],
 )
 def test_the_rows_of_the_superpixels(list_cells, datasets):
-    page = read_pages("results")
+    page = read_pages("results", "../benchmarks/README")
     for dataset in datasets:
         for count in COUNTS.get(dataset, (10, 50, 200)):
             assert page.count(f"| {' | '.join(list_cells(dataset, count))} |\n") == 1, (dataset, count)
+
+
+@pytest.mark.parametrize("n_cells", [216, 600, 1176])
+@pytest.mark.parametrize("method", ["accurate", "fast", "CDS", "AINet", "SpixelFCN", "SIN"])
+def test_the_rows_of_the_learned_methods(method, n_cells):
+    with (REPO_ROOT / "benchmarks/results/bsds500_learned.csv").open(encoding="utf-8") as file:
+        rows = {row["method"]: row for row in csv.DictReader(file)}
+    if method.islower():
+        title, row, lead = f"`{method}`", rows[f"{method}@CDS_{n_cells}"], ""
+    else:
+        title, row, difference = method, rows[f"{method}_{n_cells}"], rows[f"fast - {method}_{n_cells}"]
+        lead = f"{float(difference['asa']):+.4f} ± {float(difference['asa_error']):.4f} "
+        assert min(float(difference[name]) for name in ("asa", "boundary_recall")) > 0
+    count, asa, recall = (float(row[name]) for name in ("n_spixels", "asa", "boundary_recall"))
+    assert f"| {title} | {count:,.0f} | {asa:.4f} | {lead}| {recall:.3f} |" in read_pages("results")
 
 
 @pytest.mark.parametrize("table", TABLES)

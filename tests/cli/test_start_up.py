@@ -23,7 +23,7 @@ def test_a_plain_image_loads_no_clicks_videos_outlines_or_hdf5(tmp_path):
     assert (tmp_path / "results.png").is_file()
     assert "lib.segmentation.segmenter" in loaded
     assert not loaded & {"lib.apps", "lib.video", "lib.files.videos", "lib.files.ground_truth"}
-    assert not loaded & {"av", "cv2", "dask", "h5py", "matplotlib", "rasterio", "shapely"}
+    assert not loaded & {"av", "cv2", "dask", "h5py", "matplotlib", "rasterio", "shapely", "sympy"}
 
 
 SIX_SCRIPTS = """
