@@ -19,6 +19,22 @@ from lib.outputs.plots import Curve, plot_curves, save_figure
 
 PANELS = {"Achievable segmentation accuracy (ASA)": "asa", "Boundary recall": "boundary_recall"}
 
+type Row = dict[str, str]
+
+
+def group_means(rows: Sequence[Row]) -> dict[str, list[Row]]:
+    """Return the means of each curve, by rising count. Single videos, seeds and differences are skipped."""
+    means = [row for row in rows if not (row.get("video") or row.get("seed") or " - " in row["method"])]
+    folders = {row["method"].partition("@")[2] for row in means}
+    curve_of = {folder: re.sub(r"_\d+$", "", folder) for folder in folders}
+    curves: dict[str, list[Row]] = {}
+    first_matched: dict[str, str] = {}  # A model is drawn only at the counts of its first label folders.
+    for row in means:
+        method, _, folder = row["method"].partition("@")
+        if first_matched.setdefault(method, curve_of[folder]) == curve_of[folder]:
+            curves.setdefault(row.get("model") or curve_of.get(method, method), []).append(row)
+    return {name: sorted(own, key=lambda row: float(row["n_spixels"])) for name, own in curves.items()}
+
 
 def main(argv: Sequence[str] | None = None) -> Figure:
     """Write the figure, and return it."""
@@ -29,16 +45,8 @@ def main(argv: Sequence[str] | None = None) -> Figure:
     parser.add_argument("--out", type=Path, default=Path("curves.png"), help="write the figure to this file")
     args = parser.parse_args(argv)
     with args.summary.open(encoding="utf-8-sig", newline="") as file:
-        rows = [row for row in csv.DictReader(file) if not row.get("video") and " - " not in row["method"]]
-
-    methods: dict[str, list[dict[str, str]]] = {}
-    folders: dict[str, str] = {}  # A model is drawn only at the counts of the first method that it matches.
-    for row in rows:
-        name, _, folder = re.sub(r"_\d+$", "", row["method"]).partition("@")
-        if folders.setdefault(name, folder) == folder:
-            methods.setdefault(row.get("model") or name, []).append(row)
-    for runs in methods.values():
-        runs.sort(key=lambda run: float(run["n_spixels"]))
+        rows = list(csv.DictReader(file))
+    methods = group_means(rows)
     panels: dict[str, dict[str, Curve]] = {title: {} for title in PANELS}
     for title, metric in PANELS.items():
         for name, runs in methods.items():
