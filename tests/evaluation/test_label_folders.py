@@ -4,6 +4,7 @@ import csv
 import re
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import numpy as np
 import pytest
@@ -201,13 +202,13 @@ def test_labels_that_a_colormap_has_merged_are_rejected(colormap, n_labels, is_m
 
 @pytest.mark.slow
 def test_folders_of_the_same_images_share_the_detector(argv, monkeypatch):
-    calls, encode = [], ContourNetwork._encode
-    monkeypatch.setattr(ContourNetwork, "_encode", lambda *inputs: calls.append(1) or encode(*inputs))
+    detect = create_autospec(ContourNetwork.detect, side_effect=ContourNetwork.detect)
+    monkeypatch.setattr(ContourNetwork, "detect", detect)
     for name, counts in {"a": {"100": 5, "101": 7}, "b": {"102": 9}, "c": {"100": 8, "101": 6}}.items():
         write_stripes(name, counts)
     argv += ["--base_model_weights=fast", "--out_dir=results"]
     eval_base_model.main([*argv[:-1], "--compare", "a", "b", "c"])
-    assert len(calls) == 2 + 1 + 4  # for the images of a and c, of b, and of the dataset
+    assert detect.call_count == 2 + 1 + 4  # for the images of a and c, of b, and of the dataset
 
     (alone,) = eval_base_model.main([*argv, "--compare", "c"]).values()
     (extended,) = eval_base_model.main([*argv, "--resume", "--compare", "a", "b", "c"]).values()
