@@ -29,6 +29,9 @@ from lib.segmentation.segmenter import Segmenter
 EXAMPLES = ("%(prog)s clip.mp4",)
 SIZES = {"small": (426, 240), "large": (1920, 1080)}  # width and height
 
+# The stand-in labels do not follow the edges of the frames, so they would be rejected as samples.
+FOLDERS = "--data_root frames --labels labels --ignore_label -1"
+TABLE = "--data_root samples.csv --ignore_label -1"
 COMMANDS = {
     "start": "segment.py --version",
     "image": "segment.py frames/00000.jpg --out out.png",
@@ -44,15 +47,14 @@ COMMANDS = {
     "moving objects": "propagate_masks.py clip.mp4 --moving_objects",
     "propagation": "propagate_masks.py clip.mp4 --labels labels/00000.png",
     "saved edits": "propagate_masks.py clip.mp4 --labels saved/annotation.json",
-    "classification": "classify_superpixels.py frames --data_root frames --labels labels",
-    "evaluation": "eval_base_model.py --data_root frames --labels labels --nspix 200 --nworkers 0",
-    "comparison": "eval_base_model.py --data_root samples.csv --nspix 100 200 --compare grid --out_dir out",
-    "training step": "train_base_model.py --data_root frames --labels labels --train_iter 1 --nworkers 0",
+    "classification": f"classify_superpixels.py frames {FOLDERS}",
+    "evaluation": f"eval_base_model.py {FOLDERS} --nspix 200 --nworkers 0",
+    "comparison": f"eval_base_model.py {TABLE} --nspix 100 200 --compare grid --out_dir out",
+    "training step": f"train_base_model.py {FOLDERS} --train_iter 1 --nworkers 0",
     "accurate image": "segment.py frames/00000.jpg --base_model_weights accurate --out out.png",
     "accurate flow": "segment.py clip.mp4 --flow --comp_model_weights accurate_flow --out out.mp4",
-    "head training step": "train_head.py --data_root samples.csv --train_iter 1 --nworkers 0",
-    "accurate adaptation": "train_base_model.py --data_root samples.csv --init_weights accurate "
-    "--train_iter 1 --nworkers 0",
+    "head training step": f"train_head.py {TABLE} --train_iter 1 --nworkers 0",
+    "accurate adaptation": f"train_base_model.py {TABLE} --init_weights accurate --train_iter 1 --nworkers 0",
 }
 PRELUDE = """
 from glob import glob

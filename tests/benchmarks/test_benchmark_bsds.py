@@ -38,13 +38,9 @@ def test_numbered_models_and_seeds_have_one_curve_each(bsds_root, tmp_path):
     models = ["--base_model_weights=run_1=fast", "--compare", "run_1=base", "run_2=fast", "run_2=base"]
     options = [f"--bsds_root={bsds_root}", f"--out_dir={tmp_path}/results", "--nspix", "20", "8"]
     eval_base_model.main([*options, *models])
-    lines = (
-        plot_curves.main([f"{tmp_path}/results/summary.csv", f"--out={tmp_path}/curves.png"]).axes[0].lines
-    )
-    assert {line.get_label(): line.get_xdata().tolist() for line in lines} == {
-        "run_1": [8, 20],
-        "run_2": [8, 20],
-    }
+    panels = plot_curves.main([f"{tmp_path}/results/summary.csv", f"--out={tmp_path}/curves.png"]).axes
+    counts = {line.get_label(): line.get_xdata().tolist() for line in panels[0].lines}
+    assert counts == {"run_1": [8, 20], "run_2": [8, 20]}
 
 
 def test_every_ablation_changes_the_superpixels(bsds_root, capsys):
