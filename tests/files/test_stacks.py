@@ -25,7 +25,7 @@ def write(name, *tracks, rate=30, codec="ffv1"):
     with av.open(name, "w") as container:
         streams = [container.add_stream(codec, rate=rate, width=32, height=16) for _ in tracks]
         for stream, (pixel_format, _) in zip(streams, tracks, strict=True):
-            stream.pix_fmt = pixel_format
+            stream.codec_context.pix_fmt = pixel_format
         for stream, (pixel_format, ticks) in zip(streams, tracks, strict=True):
             for tick in ticks:
                 if pixel_format == "gray16le":

@@ -81,7 +81,7 @@ def test_damaged_and_other_files_are_refused(av, tmp_path):
 def test_recording_that_starts_between_key_frames(av, tmp_path, name):
     with av.open(str(tmp_path / name), "w") as container:
         stream = container.add_stream("libx264", rate=25, options={"g": "20", "sc_threshold": "0", "bf": "0"})
-        stream.width, stream.height = 64, 48
+        stream.codec_context.width, stream.codec_context.height = 64, 48
         frames = [av.VideoFrame.from_ndarray(np.full((48, 64, 3), grey, np.uint8)) for grey in GREYS]
         container.mux([packet for frame in (*frames, None) for packet in stream.encode(frame)][5:])
     greys = [frame.mean() for frame in open_video(tmp_path / name).read()]

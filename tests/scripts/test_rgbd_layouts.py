@@ -62,7 +62,7 @@ def write_layout(layout):
 def write_video(path, frames, pixels="rgb24", rate=24):
     with av.open(path, "w") as container:
         stream = container.add_stream("ffv1", rate=rate, width=SHAPE[1], height=SHAPE[0])
-        stream.pix_fmt = "bgr0" if pixels == "rgb24" else pixels
+        stream.codec_context.pix_fmt = "bgr0" if pixels == "rgb24" else pixels
         for frame in frames:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format=pixels)))
         container.mux(stream.encode())
