@@ -116,6 +116,7 @@ RUNNABLE_BLOCKS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", RUNNABLE_BLOCKS)
 def test_commands_write_their_outputs(block):
     shorten_video(block)
@@ -171,6 +172,7 @@ EXAMPLES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_in_python(example, capsys):
     shorten_video(example)

@@ -85,6 +85,7 @@ def find_cycle(graph):
     return []
 
 
+@pytest.mark.slow
 def test_imports_form_no_cycle(graph):
     assert "lib.slic" in graph["lib.pipeline.oversegmentation.clustering"]
     assert find_cycle(graph) == []

@@ -35,6 +35,7 @@ def test_shipped_weights(name, n_mid_channels):
         shipped_weights("large")
 
 
+@pytest.mark.slow
 def test_each_checkpoint_fits_its_networks():
     """If this fails, follow the order of retraining in CONTRIBUTING.md."""
     fast = load_model("fast").model

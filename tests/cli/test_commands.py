@@ -209,6 +209,7 @@ segment.command()
     assert (process.stdout, process.stderr) == ("done\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["segment.py", "train_base_model.py"])
 @pytest.mark.parametrize("ending", ["", "atexit.register(ranks._exit_at_once)"], ids=["alone", "torchrun"])
 def test_a_file_that_an_edited_script_leaves_open_is_complete(script, ending, tmp_path):

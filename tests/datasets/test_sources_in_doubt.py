@@ -111,6 +111,7 @@ def test_constraints_of_a_video_file_count_as_their_edges_show(steps, shown, eve
     assert {idx: int(own[0].file.stem) for idx, own in enumerate(known) if own} == expected
 
 
+@pytest.mark.slow
 def test_keyframes_that_ffmpeg_numbered_lie_on_their_frames():
     argv = [str(write_clip(range(6))), "--labels=masks"]
     masks = {idx: save_mask(idx + 1, idx) for idx in (0, 2)}

@@ -87,6 +87,7 @@ def test_the_name_of_a_deleted_object_is_free():
     assert (renamed.names, renamed.numbered_clicks) == (["cat"], marks.delete().numbered_clicks)
 
 
+@pytest.mark.slow
 def test_the_state_does_not_need_gradio():
     program = "import sys, demo_app; sys.exit('gradio' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=cli.REPO_ROOT).returncode == 0
@@ -411,6 +412,7 @@ def test_the_cache_keeps_only_its_limit_and_no_image_behind_a_view(portrait_sett
     assert memory.nbytes == 40 * 60 * 3
 
 
+@pytest.mark.slow
 def test_each_result_keeps_its_warnings(portrait_settings, tmp_path):
     """The library logs a warning only once, and a cached result logs nothing."""
     depth = colormaps["viridis"](np.indices((256, 256)).mean(axis=0) / 255, bytes=True)[..., :3]

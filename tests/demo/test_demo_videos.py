@@ -104,6 +104,7 @@ def test_a_correction_stays_and_reuses_the_graph(propagated, monkeypatch):
     assert video.state(corrected.clear()).keyframes == []
 
 
+@pytest.mark.slow
 def test_moving_objects_join_the_annotated_ones_and_can_be_undone(tmp_path):
     video = open_clip(tmp_path)
     clicked = click(video, Marks(), 0, 3).rename("square")
@@ -164,6 +165,7 @@ def test_keyframes_show_all_objects(propagated):
     )
 
 
+@pytest.mark.slow
 def test_a_download_can_be_continued_with_its_names(propagated, tmp_path):
     video, marks, _ = propagated
     marks = marks.rename("Boeing 747")._replace(name="object 1").delete()
@@ -191,6 +193,7 @@ def test_the_download_of_another_video_is_rejected(propagated, tmp_path):
         other.load(Path(shutil.make_archive(tmp_path / "frames", "zip", video.frames[0].parent)), SETTINGS)
 
 
+@pytest.mark.slow
 def test_undo_after_clear_restores_the_masks(tmp_path):
     video = open_clip(tmp_path)
     first = click(video, Marks(), 0, 1)
@@ -214,6 +217,7 @@ def test_superpixels_are_drawn_above_the_tint_of_an_object():
     assert np.all(np.asarray(inside) >= np.asarray(outside))
 
 
+@pytest.mark.slow
 def test_a_day_of_silence_frees_the_graph_and_keeps_the_masks(tmp_path, monkeypatch):
     """The last two clicks are made while the propagation runs."""
     visitors, seen = Visitors(), []
@@ -272,6 +276,7 @@ def test_an_object_without_pixels_leaves_the_list(propagated):
         assert visitor.list_objects(each) == names
 
 
+@pytest.mark.slow
 def test_an_erased_object_leaves_no_keyframe_in_the_download(propagated, tmp_path):
     video, marks, _ = propagated
     erased = click(video, marks, 4, 2, is_negative=True)
@@ -296,6 +301,7 @@ def test_clicks_and_propagation_run_on_a_gpu(propagated, gpu, tmp_path):
     assert np.mean(propagate(video, marks, device=gpu) == propagated[2]) > 0.99
 
 
+@pytest.mark.slow
 def test_a_zoomed_correction_changes_only_its_view(propagated):
     video, _, _ = propagated
     settings, initial = SETTINGS._replace(image=str(video.frames[0])), np.uint8(TRUTH[0] > 0)
@@ -318,6 +324,7 @@ def test_a_click_uses_the_flow_of_its_frame(frame, tmp_path):
     assert video.labels(marks, frame).mean() == pytest.approx(area, rel=0.1)
 
 
+@pytest.mark.slow
 def test_closing_a_video_cancels_and_frees_everything(tmp_path, monkeypatch):
     graphs, build = [], source.FrameSampler
 

@@ -118,6 +118,7 @@ def test_a_composite_is_paired_over_videos(flow_argv, tmp_path, caplog):
     assert "Paired differences over videos" in caplog.text
 
 
+@pytest.mark.slow
 def test_video_metrics_are_paired_too(flow_argv, tmp_path):
     argv = [each for each in flow_argv if "optflow" not in each]
     eval_base_model.main([*argv, "--video_metrics", "--nspix=6", "--compare=grid"])
@@ -128,6 +129,7 @@ def test_video_metrics_are_paired_too(flow_argv, tmp_path):
         check_with_scipy(row, scores, "ue3d", -1, lambda row: row["video"])
 
 
+@pytest.mark.slow
 def test_a_sweep_is_paired_at_the_same_position_scale(argv):
     sweep = ["--nspix=6", "--pos_scale", "1", "40", "--compare", "same=base.pth", "grid", "--out_dir=o"]
     eval_base_model.main([*argv, *sweep])
@@ -136,6 +138,7 @@ def test_a_sweep_is_paired_at_the_same_position_scale(argv):
     assert {(row["asa"], row["asa_improved"]) for row in differences[::2]} == {("0.0", "0")}
 
 
+@pytest.mark.slow
 def test_a_checkpoint_has_one_name_in_tables_and_figures(argv, base_weights, monkeypatch, caplog):
     Path("old").mkdir()
     Path("old/best.pth").write_bytes(base_weights.read_bytes())
@@ -173,6 +176,7 @@ def test_a_path_may_contain_an_equals_sign(argv, base_weights, capsys):
     assert "two methods are named grid" in fails_with(eval_base_model.main, named, capsys)
 
 
+@pytest.mark.slow
 def test_an_extended_evaluation_equals_a_single_run(argv, monkeypatch):
     Path("theirs").mkdir()
     np.save("theirs/101.npy", np.indices((60, 92))[1] // 10)
@@ -200,6 +204,7 @@ def test_an_extended_evaluation_equals_a_single_run(argv, monkeypatch):
     assert json.loads(Path("parts/run.json").read_text())["requested"] == [6, 24]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
@@ -217,6 +222,7 @@ def test_an_extension_neither_drops_nor_mixes_scores(argv, changes, expected, ca
     assert {path: path.read_bytes() for path in Path("o").rglob("*.*")} == before
 
 
+@pytest.mark.slow
 def test_without_the_boundary_map_a_model_has_the_scores_of_its_features(bsds_root):
     argv = [f"--bsds_root={bsds_root}", "--nspix=12", "--metrics=compactness", "--compare=fast"]
     (rows,) = eval_base_model.main([*argv, "--no_boundary_map"]).values()
@@ -232,6 +238,7 @@ def test_without_the_boundary_map_a_model_has_the_scores_of_its_features(bsds_ro
     assert with_map[0]["compactness"] != rows[0]["compactness"]
 
 
+@pytest.mark.slow
 def test_a_composite_merges_without_any_boundary_map(flow_argv, monkeypatch):
     graphs, merge = [], Stages.merge
 

@@ -123,6 +123,7 @@ def test_the_main_table_of_a_sweep_has_eight_columns(argv):
     assert [(row["pos_scale"], row["seeds"], len(row)) for row in table] == [("1", "2", 8), ("9", "2", 8)]
 
 
+@pytest.mark.slow
 def test_a_resumed_evaluation_adds_a_seed(argv, monkeypatch):
     Path("theirs").mkdir()
     np.save("theirs/100.npy", np.indices((60, 92))[1] // 10)

@@ -82,6 +82,7 @@ def read_peak_megabytes():
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_a_sealed_file_is_not_held_in_memory(tmp_path):
     file = tmp_path / "overlay.tif"

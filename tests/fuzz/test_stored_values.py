@@ -134,6 +134,7 @@ def test_a_damaged_counter_leaves_the_run_unchanged(finished, tmp_path, capsys, 
     assert read_files(folder) == before
 
 
+@pytest.mark.slow
 def test_damaged_log_lines_are_skipped(finished, tmp_path, caplog):
     log = shutil.copytree(finished, tmp_path / "log") / "log.jsonl"
     log.write_bytes(b'\xff\xfe\x00\n[1]\n{"loss": 1}\n{"step": 1, "loss": "x"}\n' + log.read_bytes())

@@ -388,6 +388,7 @@ def list_uses(frames, *folders):
     return uses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_files", [2, 3])
 @pytest.mark.parametrize(
     ("forward", "backward", "mistake"),
@@ -409,6 +410,7 @@ def test_reversed_or_swapped_flow_is_rejected_everywhere(frames, n_files, forwar
             use()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reversed", [False, True])
 def test_backward_flow_that_is_numbered_from_the_last_frame_is_rejected(tmp_path, is_reversed):
     """A reversed video gives such files."""
@@ -454,6 +456,7 @@ def test_a_first_file_of_zeros_must_not_make_the_flow_late(frames, speeds, is_re
             use()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_forward", [6, 7])
 @pytest.mark.parametrize("backward", [range(0), range(7), range(1, 7), range(1, 8)], ids=str)
 def test_imported_flow_may_have_a_file_for_each_frame(tmp_path, caplog, n_forward, backward):

@@ -125,6 +125,7 @@ def test_a_damaged_frame_does_not_affect_distant_copies(tmp_path):
     assert not source.read((96, 128)).channels.any()
 
 
+@pytest.mark.slow
 def test_the_demo_searches_a_still_scene_once(tmp_path, monkeypatch):
     files, loaded = write_copies(tmp_path / "clip", [1, 30]), load_model("fast_flow")
     monkeypatch.setattr("lib.optflow.window.is_repeat", compare := Mock(wraps=is_repeat))

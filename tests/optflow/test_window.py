@@ -62,6 +62,7 @@ def stream(folder, settings, mapper=map):
     return read_frames(video, video.read_raw(), FrameFiles(), settings, mapper)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["fast_flow", "composite"])
 @pytest.mark.parametrize("gap", [1, 3])
 def test_neighbors_at_the_gap_give_the_labels_of_the_command(gap, model, tmp_path):
@@ -122,6 +123,7 @@ def test_the_search_in_a_still_scene_is_bounded(idx, tmp_path, monkeypatch):
     assert read.call_count <= window.MAX_COPIES + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["video", "folder", "many folders"])
 def test_memory_does_not_grow_with_the_number_of_frames(kind, tmp_path):
     settings, peaks = SETTINGS._replace(frame_gap=3), []
@@ -160,6 +162,7 @@ def test_one_line_explains_a_conflict(options, message, tmp_path, capsys):
     assert message in fails_with(segment.main, ["clip", "--frame_gap=4", *options], capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("motion", "options", "n_lines"),
     [
@@ -264,6 +267,7 @@ def test_the_gap_for_a_click_comes_from_the_block_of_its_frame(monkeypatch, capl
     assert gaps[7] == 1
 
 
+@pytest.mark.slow
 def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):
     slow, fast = film(7, 0.5)[0], [frame[::-1] // 3 * (3, 1, 0) for frame in film(5, 6)[0]]
     frames = np.uint8([*slow, *fast])
@@ -283,6 +287,7 @@ def test_each_shot_gets_its_own_gap_in_videos_and_in_folders(tmp_path, caplog):
         np.testing.assert_array_equal(Image.open(f"labels/{idx}.png"), labels)
 
 
+@pytest.mark.slow
 def test_a_graph_takes_a_gap_but_links_adjacent_frames(caplog):
     frames, segmenter = film(6, 0.5)[0], Segmenter.from_checkpoint("fast_flow")
     plain, five, auto = (VideoGraph(segmenter, frames, frame_gap=gap) for gap in (1, 5, "auto"))

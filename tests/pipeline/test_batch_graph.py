@@ -57,6 +57,7 @@ def test_a_label_beyond_the_count_is_rejected():
         batch_graph(torch.tensor([[[0, 2]], [[0, 1]]]), 2)
 
 
+@pytest.mark.slow
 def test_pytorch_geometric_takes_the_graph(data_module):
     data = data_module.Data(x=torch.ones(4, 5), **batch_graph(torch.tensor([[[0, 1]], [[1, 0]]]))._asdict())
     assert (data.validate(), data.num_nodes, data.num_edges, data.is_undirected()) == (True, 4, 4, True)

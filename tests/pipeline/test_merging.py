@@ -124,6 +124,7 @@ def test_costs_never_fall():
     np.testing.assert_array_equal(tree.costs, [50, 50])
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(
     height=st.integers(1, 24),
@@ -213,6 +214,7 @@ def test_connectivity_guarantees(maps, n_spixels):
     assert len(np.unique(np.stack([components[mask], result[mask]]), axis=1).T) == components.max()
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(maps=maps_with_masks(3), n_requested=st.integers(1, 144))
 def test_exact_count_guarantees(maps, n_requested):

@@ -331,6 +331,7 @@ def test_a_class_that_superpixels_cannot_represent_is_reported(caplog):
     assert re.findall(r"class (\d): .* use areas instead of counts", caplog.text) == ["3"]
 
 
+@pytest.mark.slow
 def test_threads_and_kept_superpixels_change_no_result(monkeypatch):
     """The annotated images are classified in place with two threads, and as copies with one."""
     for seed in range(3):

@@ -12,6 +12,7 @@ from lib.files.videos import open_video
 from lib.segmentation.segmenter import Segmenter
 
 
+@pytest.mark.slow
 def test_sample_videos_are_those_of_the_generator():
     pytest.importorskip("av")
     video = open_video(make_clip.DEMO_DIR / "horse.mp4")
@@ -82,6 +83,7 @@ def test_the_diagram_shows_every_intermediate_result():
     assert min(panel.std() for panel in panels.values()) > 20
 
 
+@pytest.mark.slow
 def test_the_flow_diagram_shows_every_intermediate_result():
     pytest.importorskip("cv2")
     segmenter = Segmenter.from_checkpoint("fast_flow")

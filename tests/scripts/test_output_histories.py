@@ -139,6 +139,7 @@ def read_files():
     return {file: file.read_bytes() for file in Path().rglob("*") if file.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("main", "argv", "names", "needs"), CASES)
 def test_five_histories(main, argv, names, needs, capsys):
     def assert_replaced(*options):

@@ -69,6 +69,7 @@ def test_every_loss_is_offered():
     assert parser._option_string_actions["--loss"].choices == RECONSTRUCTION_LOSSES
 
 
+@pytest.mark.slow
 def test_files_of_a_run(finished):
     names = {"best_model.pth", "last_model.pth", "log.jsonl", "curves.png", "checkpoint_00000004.pth"}
     assert {path.name for path in finished.iterdir()} >= names | {"checkpoint_00000006.pth"}

@@ -161,6 +161,7 @@ def test_bfloat16_reaches_the_encoder():
     assert dtypes == [torch.float32, torch.bfloat16]
 
 
+@pytest.mark.slow
 def test_depth_masks_and_given_features():
     segmenter = Segmenter.from_checkpoint("accurate")
     is_near = FLOW[..., 0] > 0
@@ -195,6 +196,7 @@ def test_tiles_and_tracks():
     assert len(np.intersect1d(first.labels, second.labels)) >= 10
 
 
+@pytest.mark.slow
 def test_adapted_models_and_composites_keep_the_head():
     base, depth = load_model("accurate"), FLOW[..., 0] + 1
     expected = encode(to_segmenter(base))

@@ -69,6 +69,7 @@ def test_the_outputs_of_the_head_are_upsampled_without_a_shift(stride):
     torch.testing.assert_close(upsampled[0, 0, 0, 2:38], torch.arange(2, 38) + 0.5)
 
 
+@pytest.mark.slow
 def test_an_enlarged_image_gives_the_encoder_the_input_of_a_doubled_one():
     shapes, encoder = [], load_encoder(DEFAULT_ENCODER, torch.device("cpu"))
     with encoder.register_forward_pre_hook(lambda _, inputs: shapes.append(inputs[0].shape[2:])):
@@ -95,6 +96,7 @@ def test_a_weight_of_zero_gives_the_result_of_the_base():
     np.testing.assert_array_equal(unguided.labels, Segmenter.from_checkpoint("fast")(FRAME, 30).labels)
 
 
+@pytest.mark.slow
 def test_a_stored_checkpoint_keeps_its_resolution(tmp_path, device):
     checkpoint = read_checkpoint(shipped_weights("accurate_flow"))
     for name in ("max_fine_pixels", "frame_scale"):

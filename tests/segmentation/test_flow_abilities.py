@@ -33,6 +33,7 @@ def measure_iou(segmenter, disks, motion):
     return np.mean(ious)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ability", ABILITIES)
 def test_eight_superpixels_separate_the_objects(ability):
     disks, motion, min_iou = ABILITIES[ability]

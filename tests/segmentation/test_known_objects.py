@@ -100,6 +100,7 @@ def test_batch_with_masks(segmenter):
         assert n_crossing(regions.labels[mask], each[mask]) == 0
 
 
+@pytest.mark.slow
 def test_batch_with_points_or_nothing_for_an_image(segmenter):
     images = np.moveaxis(np.stack([IMAGE_RGB, IMAGE_RGB[::-1]]), -1, 1)
     for focus in ([[(28, 40)], [(5, 6), (30, 70)]], [np.array([[28, 40]]), None], [OBJECTS == 7, [(3, 4)]]):
@@ -325,6 +326,7 @@ def test_a_focus_on_a_large_object_stays_near_its_point(point):
     assert focused > 2 * plain
 
 
+@pytest.mark.slow
 def test_the_focus_does_not_jump_when_its_object_exceeds_a_tenth_of_the_image():
     segmenter, counts = Segmenter.from_checkpoint(), []
     for end in (145, 165):  # The bar covers 9.6 and 11.2 % of the image.

@@ -39,6 +39,7 @@ def load(kind, **settings):
     return training_batches(SyntheticDataset(3), crops, RECIPE, RunSettings(**settings), torch.device("cpu"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_training")
 @pytest.mark.parametrize("given", [[], ["--nworkers=0"]])
 def test_only_a_gpu_gets_workers_by_default(device, given, tmp_path, monkeypatch):

@@ -67,6 +67,7 @@ def test_a_click_selects_one_of_several_equal_cells():
     assert iou(selector.add(centers[0]), np.isin(cells, [1, 6])) > 0.9
 
 
+@pytest.mark.slow
 def test_composites_and_frames_of_videos(segmenter):
     still = np.zeros((120, 200, 4), np.float32)
     composite = load("composite_with_detector")(IMAGE, 60, extra=still)
@@ -166,6 +167,7 @@ def test_not_this_takes_a_part_away(segmenter):
     assert iou(regions.select([(60, 50)], [(60, 81)]), IS_RED & ~is_cap) > 0.9
 
 
+@pytest.mark.slow
 def test_three_clicks_cut_out_a_textured_horse(segmenter):
     is_horse = ~horse()
     coat = np.array(Image.fromarray(chelsea()).resize(is_horse.shape[::-1]))
@@ -196,6 +198,7 @@ def test_the_mask_agrees_with_every_click(portrait, points, n_inside):
     assert [mask[point] for point in points] == [idx < n_inside for idx in range(len(points))]
 
 
+@pytest.mark.slow
 @settings(max_examples=15, derandomize=True, deadline=None)
 @given(POINTS)
 def test_a_click_inside_only_adds(portrait, points):

@@ -90,6 +90,7 @@ def test_a_size_works_for_folders_and_videos():
     assert run("--out=a.mp4", "--temporal", image="clip").n_measured == 48
 
 
+@pytest.mark.slow
 def test_tiles_leave_no_seams_and_keep_the_accuracy():
     segmenter = Segmenter.from_checkpoint()
     tiled = Superpixels(segment_in_tiles(IMAGE, SIZE, segmenter=segmenter).compute(), IMAGE, 0)

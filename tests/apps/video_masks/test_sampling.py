@@ -90,6 +90,7 @@ def test_a_short_shot_keeps_every_frame(monkeypatch):
     assert list_nodes(open_source(FRAMES[:6], FAST)) == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_only_the_fast_part_of_a_shot_keeps_every_frame():
     columns = np.cumsum([25, *8 * [1], *5 * [12], *8 * [1]])
     source = open_source(move_disks([[(48, each) for each in columns]], radius=20)[0], FAST)
@@ -99,6 +100,7 @@ def test_only_the_fast_part_of_a_shot_keeps_every_frame():
     assert len(nodes) <= 11
 
 
+@pytest.mark.slow
 def test_a_keyframe_is_segmented_and_changes_no_other_call(source):
     before, detailed = propagate(source, {0: TRUTH[0]}), TRUTH[5].copy()
     detailed[3, 7] = 1
@@ -131,6 +133,7 @@ def test_copies_of_a_frame_share_their_mask_and_may_be_annotated():
         np.testing.assert_array_equal(masks[idx], masks[idx + 1])
 
 
+@pytest.mark.slow
 def test_no_mask_is_filled_across_a_shot_change():
     other = [ASTRONAUT[60:156, left : left + 160] for left in range(150, 156)]
     source = open_source([*FRAMES[:6], *other], FAST)

@@ -30,11 +30,13 @@ def follow(labels, is_ball):
     return np.sum(found & is_ball[-1]) / np.sum(found | is_ball[-1])
 
 
+@pytest.mark.slow
 def test_the_ball_keeps_its_supervoxel(clip):
     _, graph, is_ball = clip
     assert follow(graph.supervoxels(32), is_ball) > 0.8
 
 
+@pytest.mark.slow
 def test_the_ball_keeps_its_track(clip):
     frames, _, is_ball = clip
     tracker = Tracker(Segmenter.from_checkpoint("fast_flow"), 12)

@@ -89,6 +89,7 @@ def test_each_network_runs_once():
     assert calls == dict.fromkeys(networks, 1)
 
 
+@pytest.mark.slow
 def test_extra_weight_scales_both_outputs():
     full, half = (load("fast_flow", extra_weight=weight) for weight in (1, 0.5))
     full, half = (each.encode(each.prepare(IMAGE, flow=FLOW), 8) for each in (full, half))
@@ -115,6 +116,7 @@ def test_no_information_gives_exactly_the_rgb_result():
         segmenter(IMAGE, 8, extra=1.0 * DISK)
 
 
+@pytest.mark.slow
 def test_the_learned_features_end_with_the_embedding():
     regions = load("fast_flow")(IMAGE, 8, flow=FLOW, with_features=True)
     embedding = regions.pixel_features[regions.n_base_features :]
@@ -123,6 +125,7 @@ def test_the_learned_features_end_with_the_embedding():
     assert load("fast_flow")(IMAGE, 8, flow=0 * FLOW, with_features=True).features.shape == (8, 19)
 
 
+@pytest.mark.slow
 def test_one_click_selects_a_long_moving_object_and_not_its_twin():
     bar, twin = np.zeros((2, *DISK.shape), bool)
     bar[50:90, 20:300], twin[170:210, 20:300] = True, True
@@ -134,6 +137,7 @@ def test_one_click_selects_a_long_moving_object_and_not_its_twin():
     assert (mask & bar).sum() / (mask | bar).sum() > 0.9
 
 
+@pytest.mark.slow
 def test_each_part_of_an_occluded_object_needs_its_own_click():
     bar, pole = np.zeros((2, *DISK.shape), bool)
     bar[100:150, 60:260], pole[:, 150:166] = True, True
@@ -147,6 +151,7 @@ def test_each_part_of_an_occluded_object_needs_its_own_click():
     assert (mask & bar).sum() / (mask | bar).sum() > 0.9
 
 
+@pytest.mark.slow
 def test_a_click_on_a_still_object_selects_what_rgb_selects():
     image = IMAGE.copy()
     image[30:130, 230:280, 0] += 60
@@ -157,6 +162,7 @@ def test_a_click_on_a_still_object_selects_what_rgb_selects():
     assert (mask & expected).sum() / (mask | expected).sum() > 0.95
 
 
+@pytest.mark.slow
 def test_the_boundary_weight_acts_on_region_merging():
     segmenter, graphs = Segmenter.from_checkpoint("fast_flow"), []
     for weight in (0.1, 1):  # With higher weights, most of the boundary map is clipped.

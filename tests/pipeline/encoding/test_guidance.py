@@ -68,6 +68,7 @@ def test_unit_and_layout_do_not_matter(segmenter, same):
     assert disc_iou(found) > 0.97
 
 
+@pytest.mark.slow
 def test_depth_guides_every_path(segmenter):
     mask, within = ROWS > 5, (COLS > 120).astype(int)
     regions = segmenter(IMAGE, 30, extra=DEPTH, mask=mask, within=within)

@@ -236,6 +236,7 @@ def test_inference_passes_the_neighbors(davis, errors, option, out, flow):
     assert sorted(count_neighbors(errors)) == [1, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flow", [[], ["--davis_optflow_folder=flow"]], ids=["estimated", "stored"])
 def test_evaluation_passes_the_neighbors(davis, errors, flow):
     eval_optflow_composite_model.main(

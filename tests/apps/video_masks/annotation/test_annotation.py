@@ -43,6 +43,7 @@ def test_clicks_need_no_graph(monkeypatch):
     assert not annotation.click(3, center(3, 1), label=0).any()
 
 
+@pytest.mark.slow
 def test_objects_can_start_in_any_frame_and_with_any_tool(empty):
     empty.click(0, center(0, 1), 1)
     empty.add_mask(6, TRUTH[6] == 2, 2)
@@ -52,6 +53,7 @@ def test_objects_can_start_in_any_frame_and_with_any_tool(empty):
     assert min(iou(masks[idx] == k, TRUTH[idx] == k) for idx in range(7) for k in (1, 2, 3)) > 0.8
 
 
+@pytest.mark.slow
 def test_without_an_edit_the_found_objects_are_those_of_the_graph(found):
     expected = VideoGraph(SEGMENTER, FRAMES, frame_gap="auto").moving_objects()
     np.testing.assert_array_equal(found.propagate(), expected)
@@ -78,6 +80,7 @@ def test_a_removed_part_stays_away(found):
     assert after[disks == 2].mean() < 0.03
 
 
+@pytest.mark.slow
 def test_of_two_opposite_edits_the_nearer_one_holds(found):
     found.click(0, SQUARE, 1)
     found.propagate()
@@ -128,6 +131,7 @@ def test_a_click_takes_only_its_part_of_a_propagated_object():
     assert iou(labels == 1, (TRUTH[0] == 1) & ~is_top[0]) > 0.6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_erased", [False, True])
 def test_the_script_reproduces_manual_work_from_the_saved_keyframes(empty, is_erased, tmp_path):
     empty.click(0, center(0, 1), 1)
@@ -151,6 +155,7 @@ def test_the_script_reproduces_manual_work_from_the_saved_keyframes(empty, is_er
     assert (tmp_path / "again/objects.csv").read_text() == table
 
 
+@pytest.mark.slow
 def test_clicking_an_object_out_of_its_own_keyframe_ends_it_there(empty):
     empty.click(0, center(0, 1), 1)
     empty.click(4, center(4, 1), 1)
@@ -159,6 +164,7 @@ def test_clicking_an_object_out_of_its_own_keyframe_ends_it_there(empty):
     assert empty.propagate().any(axis=(1, 2))[[0, 4, 5, 6]].tolist() == [True, False, False, False]
 
 
+@pytest.mark.slow
 def test_unchanged_pixels_of_a_keyframe_have_half_the_weight(empty, monkeypatch):
     weights, start = {}, Sweeper.start
 
@@ -174,6 +180,7 @@ def test_unchanged_pixels_of_a_keyframe_have_half_the_weight(empty, monkeypatch)
     assert (weights[0], min(weights[3]), max(weights[3])) == ({1}, 0.5, 1)
 
 
+@pytest.mark.slow
 def test_saving_again_deletes_stale_keyframes_but_overwrites_no_edited_one(empty, tmp_path):
     empty.click(0, SQUARE, 1)
     empty.click(2, center(2, 2), 2)

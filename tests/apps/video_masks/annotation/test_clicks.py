@@ -19,6 +19,7 @@ def twins():
     return VideoAnnotation(Segmenter.from_checkpoint("fast_flow"), frames), truth
 
 
+@pytest.mark.slow
 def test_the_first_click_of_an_object_does_not_take_its_neighbor(twins):
     annotation, truth = copy(twins[0]), twins[1]
     annotation.click(0, (30, 50), 1)

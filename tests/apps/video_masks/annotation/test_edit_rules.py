@@ -109,6 +109,7 @@ def test_a_correction_reaches_the_frames_that_were_edited_for_another_object(sha
     assert (annotation.propagate()[:, 20, 130] == first).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_found", [False, True])
 def test_an_object_can_take_back_what_another_one_hides(shared, is_found):
     annotation = copy(shared[is_found])
@@ -170,6 +171,7 @@ def test_an_object_that_is_too_small_is_named(empty, caplog):
     assert ["object 7 is lost" in caplog.text, "object 8" in caplog.text] == [True, False]
 
 
+@pytest.mark.slow
 def test_an_erased_object_ends_whatever_was_edited_later(empty):
     empty.add_mask(0, TRUTH[0] == 1, 1)
     empty.propagate()
@@ -178,6 +180,7 @@ def test_an_erased_object_ends_whatever_was_edited_later(empty):
     assert not np.any(empty.propagate()[3:] == 1)
 
 
+@pytest.mark.slow
 def test_a_merged_object_keeps_both_parts_after_a_correction(empty):
     empty.add_mask(0, TRUTH[0] == 1, 1)
     empty.add_mask(6, TRUTH[6] == 2, 2)

@@ -36,6 +36,7 @@ def saved(found, tmp_path):
     return found
 
 
+@pytest.mark.slow
 def test_loading_builds_no_graph(saved, tmp_path, monkeypatch):
     monkeypatch.setattr(VideoSource, "connect", None)
     loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
@@ -62,12 +63,14 @@ def test_further_edits_behave_as_before_the_save(saved, tmp_path):
     np.testing.assert_array_equal(loaded.propagate(), saved.propagate())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [FRAMES[:6], FRAMES[::-1], FRAMES[:, :80]])
 def test_another_video_is_rejected(saved, other, tmp_path):
     with pytest.raises(InputError, match="another video"):
         VideoAnnotation.load(SEGMENTER, other, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -104,6 +107,7 @@ def test_a_mask_that_another_program_has_edited_is_an_edit(saved, tmp_path):
     assert 3 in loaded.keyframes
 
 
+@pytest.mark.slow
 def test_no_other_save_starts_during_a_save(saved, tmp_path):
     other, errors = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path), []
 
@@ -117,6 +121,7 @@ def test_no_other_save_starts_during_a_save(saved, tmp_path):
     assert errors
 
 
+@pytest.mark.slow
 def test_a_checkout_can_be_saved_again(saved, tmp_path, tmp_path_factory):
     copy = shutil.copytree(
         tmp_path, tmp_path_factory.mktemp("copy") / "a", ignore=shutil.ignore_patterns(".*")
@@ -141,6 +146,7 @@ CONVERSIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("convert", CONVERSIONS.values(), ids=CONVERSIONS)
 @pytest.mark.parametrize("name", ["masks/00003.png", "keyframes/00003.png"])
 def test_a_converted_and_edited_file_keeps_its_labels_and_can_be_saved_again(found, name, convert, tmp_path):
@@ -213,6 +219,7 @@ def test_the_soft_edge_of_a_brush_adds_no_object(found, tmp_path):
     assert (loaded.objects, loaded.labels(3)[15, 90]) == ([1, 2], 1)
 
 
+@pytest.mark.slow
 def test_contradictory_edits_and_later_edits_are_rejected(saved, tmp_path):
     loaded = VideoAnnotation.load(SEGMENTER, FRAMES, tmp_path)
     for label, folder in enumerate(["masks", "keyframes"], 1):
@@ -223,6 +230,7 @@ def test_contradictory_edits_and_later_edits_are_rejected(saved, tmp_path):
         loaded.save(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_folder_of_version_1_23_keeps_its_masks_and_keyframes(saved, tmp_path):
     for file in tmp_path.glob("*.json"):
         file.unlink()
@@ -234,6 +242,7 @@ def test_a_folder_of_version_1_23_keeps_its_masks_and_keyframes(saved, tmp_path)
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("colors", [[0, 50, 255], [(0, 0, 0), (0, 0, 200), (255, 0, 0)], None])
 def test_the_output_of_the_script_can_be_corrected(colors, tmp_path):
     write_frames(tmp_path / "clip", FRAMES[:3])

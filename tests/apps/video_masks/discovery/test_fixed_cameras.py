@@ -64,6 +64,7 @@ FAULTY_SEARCHES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTY_SEARCHES)
 def test_each_object_gets_one_whole_label_whatever_the_search_has_found(passing, fault, monkeypatch):
     graph, truth = passing
@@ -97,6 +98,7 @@ def test_a_fragment_is_near_only_one_of_two_objects():
     assert [pair for pair, is_near, _ in compared if is_near] == [(2, 3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tracked", [False, True])
 def test_a_shadow_neither_joins_its_object_nor_becomes_one(is_tracked, monkeypatch):
     frames, truth = move_disks([[(35, 20 + 8 * t) for t in range(14)]])
@@ -107,6 +109,7 @@ def test_a_shadow_neither_joins_its_object_nor_becomes_one(is_tracked, monkeypat
     assert found[is_shadow].mean() < 0.2
 
 
+@pytest.mark.slow
 def test_an_object_that_only_appears_is_not_a_moving_one(monkeypatch):
     frames, truth = move_disks([[(20, 20 + 8 * t) for t in range(16)], [*9 * [(-99, -99)], *7 * [(75, 80)]]])
     found = complete(VideoGraph(SEGMENTER, add_noise(frames)), truth == 1, monkeypatch)
@@ -125,6 +128,7 @@ def test_a_waving_tree_is_not_an_object():
     assert found.max() == count_found(found, truth) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "gains", [np.linspace(0.9, 1.3, 6), [0.9, 1, 1.1, 0.7, 0.6, 0.7]], ids=["fade", "flicker"]
 )
@@ -134,12 +138,14 @@ def test_a_change_of_exposure_does_not_move_a_resting_object(gains, monkeypatch)
     assert not complete(graph, truth, monkeypatch).any()
 
 
+@pytest.mark.slow
 def test_a_slow_object_that_never_uncovers_its_background_is_kept(monkeypatch):
     frames, truth = move_disks([[(48, 80 + t) for t in range(5)]], radius=25)
     found = complete(VideoGraph(SEGMENTER, add_noise(frames)), truth, monkeypatch)
     assert count_found(found, truth, min_iou=0.85) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lefts", [range(0, 12, 2), [0, 2, 1, 3, 0, 2], [0, 1]], ids=["pan", "shake", "two"])
 def test_a_camera_that_is_not_fixed_gets_no_background(lefts):
     frames = VideoGraph(SEGMENTER, [ASTRONAUT[:96, left : left + 160] for left in lefts])._linked.frames
@@ -184,6 +190,7 @@ def test_all_animals_are_found(floor, grid):
     assert found.max() == count_found(found, truth) == truth.max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", [0.3, 2])
 def test_the_weight_of_the_flow_does_not_hide_the_objects(weight):
     frames, truth = make_two_disks(5)

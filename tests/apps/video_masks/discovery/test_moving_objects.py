@@ -61,6 +61,7 @@ def test_each_moving_object_gets_a_label_and_a_still_one_gets_none(disks):
     assert min(match(found, truth)) > 0.85
 
 
+@pytest.mark.slow
 def test_the_limit_keeps_the_most_certain_object(disks):
     graph, _ = disks
     assert np.mean(graph.moving_objects(max_objects=1) == (graph.moving_objects() == 1)) > 0.999
@@ -197,6 +198,7 @@ STILL_SCENES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scene", STILL_SCENES)
 def test_a_video_without_objects_gets_empty_masks_and_one_warning(scene, caplog):
     graph = VideoGraph(SEGMENTER, STILL_SCENES[scene]())

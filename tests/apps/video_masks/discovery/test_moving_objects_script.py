@@ -31,6 +31,7 @@ def run(*argv):
     return np.stack([Image.open(file) for file in propagate_masks.main(argv)])
 
 
+@pytest.mark.slow
 def test_the_masks_the_overlay_and_the_log(caplog):
     write_video(av, Path("clip.mp4"), FRAMES, shape=FRAMES.shape[1:3])
     with caplog.at_level(logging.INFO):
@@ -43,11 +44,13 @@ def test_the_masks_the_overlay_and_the_log(caplog):
         assert f"object {label}: frames 00000 to 00003" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_second_run_with_a_limit_replaces_the_masks():
     first = run("clip", "--moving_objects")
     assert np.mean(run("clip", "--moving_objects", "1") == (first == 1)) > 0.999
 
 
+@pytest.mark.slow
 def test_an_edited_mask_corrects_the_objects():
     found = run("clip", "--moving_objects", "--out_dir=found")
     edited = Image.open("found/masks/1.png")
@@ -57,6 +60,7 @@ def test_an_edited_mask_corrects_the_objects():
     assert np.mean(run("clip", "--labels=keyframes") == np.where(TRUTH == 3, 3, found * (found == 2))) > 0.99
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", ["found/masks", "keyframes"])
 def test_unedited_masks_work_as_labels(labels):
     found = run("clip", "--moving_objects", "--out_dir=found")
@@ -92,6 +96,7 @@ def test_wrong_options_are_named(options, named, capsys):
     assert named in fails_with(propagate_masks.main, ["clip", *options], capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["--moving_objects", "--labels=00000.png"])
 def test_the_table_describes_the_masks(source):
     write_video(av, Path("clip.mp4"), FRAMES, shape=FRAMES.shape[1:3])
@@ -118,6 +123,7 @@ def test_the_table_describes_the_masks(source):
     assert rows == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_chosen"),
     [

@@ -25,6 +25,7 @@ def true_track(graph, *labels):
     return {idx: np.isin(measure_labels(frame, own, 3).argmax(axis=1), labels) for idx, (frame, own) in pairs}
 
 
+@pytest.mark.slow
 def test_an_object_that_the_members_of_its_group_lack_is_found(graph, monkeypatch):
     group, first, second = (Proposal(3, true_track(graph, *each)[3], 1) for each in ([1, 2], [1], [2]))
     monkeypatch.setattr(objects, "rank_seeds", lambda *_: [group, second])

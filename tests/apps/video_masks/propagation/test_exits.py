@@ -36,6 +36,7 @@ def with_a_twin():
     return film([*LEAVING, *((48, col) for col in range(166, 135, -6))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "own", "other"), [(0, 1, -1), (12, -2, 0)])
 def test_a_twin_on_the_other_side_gets_no_label(with_a_twin, key, own, other):
     graph, truth = with_a_twin
@@ -67,6 +68,7 @@ def test_a_class_may_return_anywhere_if_another_class_has_the_label_0(with_a_twi
     assert recall(graph.propagate({0: classes})[-1], truth[-1]) > 0.9
 
 
+@pytest.mark.slow
 def test_an_object_leaves_although_the_flow_misses_it():
     frames, truth = move_disks([[(48, col) for col in (*range(50, -31, -16), 166, 150, 134)]])
     graph = VideoGraph(SEGMENTER, frames, flow=np.zeros((*truth.shape, 2)), single_shot=True)
@@ -90,6 +92,7 @@ def test_other_objects_are_not_held_back(path, radius):
     assert recall(graph.propagate({0: truth[0]})[-1], truth[-1]) > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partial", [False, True])
 def test_a_shot_is_propagated_with_its_own_labels_only(partial):
     """The network gives red the second label that it knows, which would be that of the first shot."""

@@ -163,6 +163,7 @@ def ids_of_keyframes(draw):
     return draw(st.lists(st.tuples(*3 * [st.sampled_from([*ids, 0])]), min_size=2, max_size=4))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, derandomize=True, deadline=None)
 @given(st.sampled_from(["gray", "VOC", "cyclic", "random", "scaled"]), ids_of_keyframes(), st.booleans())
 @example("gray", [(1, 2, 3), (37, 38, 39)], False)

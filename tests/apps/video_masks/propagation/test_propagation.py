@@ -91,6 +91,7 @@ def test_an_object_that_leaves_does_not_jump_to_its_twin():
     assert not found[9:].any()
 
 
+@pytest.mark.slow
 def test_the_nearer_of_two_keyframes_that_disagree_wins(two_disks):
     graph, labels = two_disks
     swapped = np.uint8([0, 2, 1])[labels]
@@ -247,6 +248,7 @@ def test_an_object_that_is_occluded_in_a_keyframe_is_found_again():
         assert worst_iou(found[visible], masks[visible]) > 0.9, keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shown", "blank", "empty"),
     [

@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from lib.apps.video_masks.propagation.propagator import Propagator, load_propagator
 from lib.apps.video_masks.training.examples import build_examples
 from lib.apps.video_masks.training.sweeps import train_propagator, validate
@@ -10,6 +12,7 @@ from lib.training.scenes.propagation_clips import ClipGenerator
 from scenes import move_disks
 
 
+@pytest.mark.slow
 def test_training_raises_the_iou_on_one_fixed_clip(monkeypatch, davis_root, tmp_path):
     frames, labels = move_disks([[(row, 20 + 3 * idx) for idx in range(5)] for row in (18, 46)], (64, 64))
     clip = SimpleNamespace(frames=frames, labels=labels, n_static=0)

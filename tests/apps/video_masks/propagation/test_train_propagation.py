@@ -110,6 +110,7 @@ def make_scene(argv, tmp_path, bsds_root, monkeypatch):
     return make
 
 
+@pytest.mark.slow
 def test_a_crowd_has_up_to_200_objects(make_scene):
     assert 170 < len(np.unique(make_scene("crowd", n_crowd=(200, 200))[6])) <= 201
 
