@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
-from PIL import Image
+from PIL import Image, ImageDraw
 from scipy.ndimage import gaussian_filter
 from skimage.data import coffee
 
@@ -39,6 +39,23 @@ def test_soft_boundaries_get_fewer_errors(model, reduce):
         for each in (True, False)
     )
     assert placed < 0.8 * doubled
+
+
+@pytest.mark.parametrize("shape", ["lines", "cells"])
+def test_thin_and_small_objects_do_not_grow(shape):
+    rng, page = np.random.default_rng(1), Image.new("L", (320, 240), 255)
+    pen = ImageDraw.Draw(page)
+    for points in rng.integers(0, (320, 240), (5, 8, 2)).tolist():
+        if shape == "lines":
+            pen.line([*points[0], *points[1]], fill=0, width=4)
+        else:
+            for center in points[:4]:
+                pen.circle(center, 4, fill=0)
+    image, errors = np.array(page), {}
+    for with_placement in (True, False):
+        regions = load(reduce=2, with_placement=with_placement)(image, 60)
+        errors[with_placement] = np.sum((regions.mean_of(image == 0) > 0.5)[regions.labels] != (image == 0))
+    assert errors[True] <= 1.2 * errors[False]
 
 
 def test_a_step_of_depth_keeps_its_boundary():
@@ -117,7 +134,6 @@ def test_any_ratings_keep_the_regions_connected_in_arrays_tensors_and_batches(he
         graph = build_region_graph(labels, torch.from_numpy(features[idx]), convert(contours[idx], like))
         regions = convert(np.arange(len(graph.sizes)), like)
         placement = Placement.find(graph, regions, labels, None, (height, width))
-        placement.may_shrink[:] = True
         placed = np.asarray(placement.apply(doubled, convert(images[idx], like)))
         assert sorted(find_components(placed).labels) == list(range(len(regions)))
         return placed

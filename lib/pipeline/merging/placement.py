@@ -30,13 +30,12 @@ from lib.pipeline.arrays import (
 )
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.neighborhoods import SIDE_BITS, Neighborhoods
-from lib.pipeline.regions.region_graph import RegionGraph, average_features, sum_regions
+from lib.pipeline.regions.region_graph import RegionGraph, average_features
 from lib.runtime.device import network_inference
 
 # These values were chosen on BSDS500 val, with a network that was trained on BSDS500 train.
 _MIN_STRENGTH = 0.1  # of the boundary map at a crack; 0.2 is faster, but costs 0.0002 ASA
 _MAX_STEP = 0.25  # A stronger step of an extra channel keeps its boundary. Sparse depth gives about 0.45.
-_MIN_AREA = 0.2  # of the mean area. A smaller superpixel loses no pixel, because thin ones would wear down.
 _SMOOTHNESS = 0.01  # added to the rating of a move for each neighbor that the pixel gains
 _N_SWEEPS = 3  # A sweep moves a boundary by at least one pixel, and the ratings reach three.
 
@@ -56,7 +55,6 @@ class Placement(NamedTuple):
     features: Array  # (..., h, w, C)
     position: slice  # the channels of `features` that are ignored
     means: Array  # (n_spixels, C): mean features of each superpixel
-    may_shrink: Array  # (n_spixels,), bool
 
     @classmethod
     def find(
@@ -90,10 +88,8 @@ class Placement(NamedTuple):
         kept = nonzero(is_kept)
         cells, pixels = take(cells, kept, axis=2), take(pixels, kept, axis=2)
 
-        n_spixels = int(regions.max()) + 1
-        means, sizes = average_features(graph, regions, n_spixels), sum_regions(labels, None, n_spixels)
-        may_shrink = sizes >= _MIN_AREA * sizes.mean()
-        return cls(cells, pixels, labels, contours, graph.features, graph.columns.position, means, may_shrink)
+        means = average_features(graph, regions, int(regions.max()) + 1)
+        return cls(cells, pixels, labels, contours, graph.features, graph.columns.position, means)
 
     @property
     def sides(self) -> Array:
@@ -143,9 +139,8 @@ class Placement(NamedTuple):
         xp, grid, (a, b) = namespace(doubled), Neighborhoods(doubled.shape, like=doubled), self.sides
         pixel = self.pixels.reshape(ratings.shape)
         own = doubled.take(pixel)
-        is_a, is_b = (own == a) & self.may_shrink.take(a), (own == b) & self.may_shrink.take(b)
-        gain = xp.where(is_a, ratings, -ratings)
-        kept = nonzero((is_a | is_b) & (gain > 0))
+        gain = xp.where(own == a, ratings, -ratings)
+        kept = nonzero(((own == a) | (own == b)) & (gain > 0))
         pixel, other, gain = grid.padded(pixel.take(kept)), (a + b - own).take(kept), gain.take(kept)
         turns = [(pixel.take(idx), other.take(idx), gain.take(idx)) for idx in _schedule(grid, pixel, gain)]
 
