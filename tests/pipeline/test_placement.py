@@ -98,6 +98,15 @@ def test_the_step_needs_downsampling_and_a_boundary_map():
         np.testing.assert_array_equal(placed, doubled)
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_tensors_ignore_the_autocast_of_the_caller(monkeypatch, dtype):
+    monkeypatch.setattr("lib.segmentation.batches.count_on_device", lambda *_: 2)
+    images = torch.from_numpy(np.stack([IMAGE, IMAGE[::-1]])).movedim(-1, 1)
+    expected = load(reduce=2).labels(images, 30)
+    with torch.autocast("cpu", dtype=dtype):
+        assert load(reduce=2).labels(images, 30).equal(expected)
+
+
 def test_the_option_switches_the_step_off(tmp_path):
     Image.fromarray(IMAGE).save(tmp_path / "image.png")
     for flags in ([], ["--no_placement"]):

@@ -132,10 +132,10 @@ class Placement(NamedTuple):
 
     def apply(self, doubled: Array, image_rgb: Array) -> Array:
         """Return the doubled label maps (..., H, W) with their boundaries placed."""
-        inputs = self.describe(image_rgb)
-        inputs = torch.as_tensor(inputs, device=inputs.device)
-        with network_inference(inputs.device):
-            ratings = convert(load_placement_network(inputs.device)(inputs).T, doubled)
+        device = torch.device(doubled.device)
+        with network_inference(device):  # Autocast and TF32 would also round the distances of `describe`.
+            inputs = torch.as_tensor(self.describe(image_rgb), device=device)
+            ratings = convert(load_placement_network(device)(inputs).T, doubled)
         xp, grid, (a, b) = namespace(doubled), Neighborhoods(doubled.shape, like=doubled), self.sides
         pixel = self.pixels.reshape(ratings.shape)
         own = doubled.take(pixel)
