@@ -93,7 +93,7 @@ def draw_collage(images: Sequence[SegmentedImage], rng: np.random.Generator) -> 
 def collect_samples(
     scenes: Iterable[SegmentedImage], rng: np.random.Generator
 ) -> Iterator[tuple[np.ndarray, ...]]:
-    """Yield the inputs (n, 46), the targets (n, 12) and the weights (n, 1) of the cracks of each scene."""
+    """Yield the inputs, the targets (n, 12) and the weights (n, 1) of the cracks of each scene."""
     segmenter = Segmenter.from_checkpoint(reduce=2)
     for scene in scenes:
         picture, n_spixels = segmenter.prepare(scene.image_rgb), int(np.exp(rng.uniform(*np.log(COUNTS))))
@@ -128,7 +128,7 @@ def rate_pixels(placement: Placement, annotations: Sequence[np.ndarray]) -> tupl
 
 def fit(inputs: Tensor, targets: Tensor, weights: Tensor, n_steps: int) -> PlacementNetwork:
     """Train a new network on the weighted squared error."""
-    network = PlacementNetwork()
+    network = PlacementNetwork(n_inputs=inputs.shape[1])
     optimizer = torch.optim.AdamW(network.parameters(), weight_decay=WEIGHT_DECAY, fused=True)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, LEARNING_RATE, n_steps, pct_start=0.1)
     losses = []

@@ -7,7 +7,7 @@ from torch import nn
 
 from lib.runtime.defaults import PLACEMENT_WEIGHTS
 
-_N_INPUTS, _N_HIDDEN, _N_OUTPUTS = 46, 48, 12
+_N_HIDDEN, _N_OUTPUTS = 48, 12
 
 
 class _Linear(nn.Linear):
@@ -20,13 +20,13 @@ class _Linear(nn.Linear):
 class PlacementNetwork(nn.Sequential):
     """A perceptron that rates the 6x2 pixels around each crack between two superpixels A and B.
 
-    It maps the result of `Placement.describe`, (n, 46), to ratings (n, 12). A rating estimates the fraction
-    of annotators for whom only B has the right object at that pixel, minus the fraction for whom only A has.
+    It maps the result of `Placement.describe` to ratings (n, 12). A rating estimates the fraction of
+    annotators for whom only B has the right object at that pixel, minus the fraction for whom only A has.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, n_inputs: int) -> None:
         super().__init__(
-            _Linear(_N_INPUTS, _N_HIDDEN),
+            _Linear(n_inputs, _N_HIDDEN),
             nn.ReLU(),
             _Linear(_N_HIDDEN, _N_HIDDEN),
             nn.ReLU(),
@@ -38,8 +38,8 @@ class PlacementNetwork(nn.Sequential):
 @cache
 def load_placement_network(device: torch.device) -> PlacementNetwork:
     """Load the pretrained network, which serves all models, without drawing random numbers."""
+    weights = torch.load(PLACEMENT_WEIGHTS, map_location="cpu", weights_only=True)["weights"]
     with torch.device("meta"):
-        network = PlacementNetwork()
-    checkpoint = torch.load(PLACEMENT_WEIGHTS, map_location="cpu", weights_only=True)
-    network.load_state_dict(checkpoint["weights"], assign=True)
+        network = PlacementNetwork(n_inputs=weights["0.weight"].shape[1])
+    network.load_state_dict(weights, assign=True)
     return network.requires_grad_(False).to(device)

@@ -81,7 +81,7 @@ class Stages(NamedTuple):
     def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> tuple[Array, Hierarchy]:
         """Merge the fine regions, and return the label maps with their hierarchy."""
         with self.encoder.stopwatch.stage("merging", on_device=maps.picture.is_batch):
-            return build_hierarchy(maps, graph, n_spixels, self.merge_cost, is_placed=self.with_placement)
+            return build_hierarchy(maps, graph, n_spixels, self.merge_cost, self.with_placement)
 
     def complete(self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
         """Add what was requested besides the labels, and restore the size of the whole image."""

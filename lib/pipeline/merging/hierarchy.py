@@ -109,7 +109,7 @@ def merges_batches(plan: Plan) -> bool:
 
 
 def build_hierarchy(
-    maps: PixelMaps, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None, *, is_placed: bool
+    maps: PixelMaps, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None, with_placement: bool
 ) -> tuple[Array, Hierarchy]:
     """Merge the regions of each image to `n_spixels` superpixels, refine their boundaries, and upsample them.
 
@@ -132,7 +132,7 @@ def build_hierarchy(
     labels = look_up(refined, graph.leaves if leaves is None else leaves)
     if doubling is not None:
         shape = Area(picture.shape).downsample(plan.factor // 2).shape  # after the first doubling
-        placement = Placement.find(graph, refined, labels, maps.steps, shape) if is_placed else None
+        placement = Placement.find(graph, refined, labels, maps.steps, shape) if with_placement else None
         labels = _apply_mask(doubling.upsample(labels, placement), picture.mask)
         hierarchy = replace(hierarchy, _doubled=labels)
         if picture.within is not None:

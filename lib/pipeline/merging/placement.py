@@ -99,7 +99,7 @@ class Placement(NamedTuple):
     def describe(self, image_rgb: Array) -> Array:
         """Return the input of the network, (n, 46) float32, given the doubled images (..., H, W, 3) uint8.
 
-        The constants only bring each input near the range from -1 to 1.
+        The network takes its size from this result. The constants only bring each input near [-1, 1].
         """
         xp, n_cracks, (a, b) = namespace(self.labels), self.cells.shape[-1], self.sides
         window = self.cells.reshape(12, n_cracks)
@@ -120,13 +120,13 @@ class Placement(NamedTuple):
         along = ((colors - (first + last) / 2) * (last - first)).sum(0)
         return xp.concatenate(
             [
-                side,
-                2 * self.contours.take(window),
-                (to_a - to_b) / gap,
-                xp.log((to_a + to_b + 2) / gap),
-                xp.log(gap / 20),
-                (along / ((contrast + 1) * (contrast + 10))).clip(-2, 2),
-                xp.log(contrast + 2) - 3,
+                side,  # 12: whether each cell of the window belongs to A, to B or to neither
+                2 * self.contours.take(window),  # 12: the boundary map of these cells
+                (to_a - to_b) / gap,  # 4: the superpixel that each cell across the crack resembles more
+                xp.log((to_a + to_b + 2) / gap),  # 4: how far these cells are from both
+                xp.log(gap / 20),  # 1: how much A and B differ
+                (along / ((contrast + 1) * (contrast + 10))).clip(-2, 2),  # 12: the color of each rated pixel
+                xp.log(contrast + 2) - 3,  # 1: the contrast across the crack
             ]
         ).T
 
