@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from helpers import SHAPES_AND_COUNTS
 from lib.cell_grid import CellGrid, compute_grid_shape
 from lib.runtime.defaults import DISTANCES
-from lib.slic import slic, slic_labels
+from lib.slic import slic
 
 
 def make_features(shape, *, batch=2, channels=4, dtype=torch.float64):
@@ -206,9 +206,9 @@ def test_labels_equal_assignment(shape, n_spixels, is_masked, sample_step, dista
         mask = torch.rand(2, *shape) < 0.6
         mask[:, 0, 0] = True
     options = {"mask": mask, "distance": distance, "sample_step": sample_step, "n_iter": 3}
-    labels = slic_labels(features, n_spixels, **options)
-    where = torch.ones_like(labels, dtype=torch.bool) if mask is None else mask
-    assert labels[where].equal(slic(features, n_spixels, **options).labels().int()[where])
+    lazy, eager = (slic(features, n_spixels, only_labels=each, **options) for each in (True, False))
+    torch.testing.assert_close(lazy.labels(), eager.labels())
+    torch.testing.assert_close(lazy.affinity, eager.affinity)
 
 
 @pytest.mark.parametrize("is_masked", [False, True])
@@ -222,7 +222,7 @@ def test_a_gpu_gives_what_a_cpu_gives(is_masked, gpu):
         assignment = slic(moved, 12, **options)
         reconstructed = assignment.reconstruct(weights.to(device))
         (gradient,) = torch.autograd.grad(reconstructed.square().sum(), moved)
-        labels = slic_labels(moved, 12, **options)
+        labels = slic(moved, 12, only_labels=True, **options).labels()
         dense = assignment.to_sparse().to_dense()
         results.append([each.cpu() for each in (assignment.labels(), labels, reconstructed, gradient, dense)])
     torch.testing.assert_close(*results)
@@ -285,7 +285,7 @@ def test_grid_shape(height, width, n_spixels, expected):
 FEATURES = torch.zeros(1, 3, 20, 31)
 
 
-@pytest.mark.parametrize("function", [slic, slic_labels])
+@pytest.mark.parametrize("only_labels", [False, True])
 @pytest.mark.parametrize(
     ("features", "n_spixels", "options", "message"),
     [
@@ -298,9 +298,9 @@ FEATURES = torch.zeros(1, 3, 20, 31)
         (FEATURES[0], 12, {}, r"got torch.float32 of shape \(3, 20, 31\)"),
     ],
 )
-def test_bad_arguments(function, features, n_spixels, options, message):
+def test_bad_arguments(only_labels, features, n_spixels, options, message):
     with pytest.raises(ValueError, match=message):
-        function(features, n_spixels, **options)
+        slic(features, n_spixels, only_labels=only_labels, **options)
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.uint8, torch.int64, torch.float32])
@@ -308,4 +308,5 @@ def test_pixels_outside_a_mask_of_any_type_get_no_label(dtype):
     features, mask = torch.randn(2, 3, 20, 31), torch.rand(2, 20, 31) < 0.7
     mask[..., 18:] = False
     labels = slic(features, 12, mask=(255 * mask).to(dtype)).labels()
-    assert torch.equal(labels, slic_labels(features, 12, mask=mask).long().masked_fill(~mask, -1))
+    assert torch.equal(labels, slic(features, 12, mask=mask, only_labels=True).labels())
+    assert torch.equal(labels == -1, ~mask)

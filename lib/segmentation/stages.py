@@ -107,7 +107,7 @@ class Stages(NamedTuple):
                 embedding = coarse.features[:, coarse.groups["head"]]
                 embedding = upsample_cropped(embedding, maps.features, coarse.factor)
                 maps = maps._replace(features=append_features(maps.features, embedding))
-        return replace(superpixels, soft_assignment=self.clustering(plan).soft_assignment(maps))
+        return replace(superpixels, soft_assignment=self.clustering(plan).assign(maps))
 
 
 def to_superpixels(maps: PixelMaps, labels: np.ndarray, hierarchy: Hierarchy) -> Superpixels:

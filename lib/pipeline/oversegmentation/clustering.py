@@ -2,13 +2,11 @@
 
 import math
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from lib.pipeline.arrays import Array, convert, namespace
+from lib.pipeline.arrays import Array, as_labels, convert, namespace
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.oversegmentation.rims import dissolve_rims
 from lib.pipeline.plan import Plan
@@ -18,7 +16,6 @@ from lib.pipeline.regions.counts import enforce_connectivity, enforce_count
 from lib.pipeline.regions.region_graph import Columns, RegionGraph, average_regions, build_region_graph
 from lib.runtime.device import Stopwatch, network_inference, to_device
 from lib.runtime.errors import InputError
-from lib.slic import slic, slic_labels
 from lib.soft_assignment import SoftAssignment
 from model import SuperpixelModel
 
@@ -66,10 +63,21 @@ class Clustering:
                 labels = enforce_count(labels, plan.n_spixels)
         return labels
 
-    @network_inference()
-    def soft_assignment(self, maps: PixelMaps) -> SoftAssignment:
-        """Return the soft assignment of the pixels to the fine superpixels."""
-        return slic(**self._slic_arguments(maps))
+    def assign(self, maps: PixelMaps, *, only_labels: bool = False) -> SoftAssignment:
+        """Return the soft assignment of the pixels to the fine superpixels, as the model clusters them."""
+        mask, options = maps.small.mask, self.plan.options
+        n_fine, _ = self.plan.fine_grid(is_guided=maps.is_guided)
+        with network_inference(maps.features.device):
+            return self.model.cluster(
+                maps.features,
+                n_fine,
+                n_iter=options.n_iter,
+                mask=None if mask is None else to_device(mask[None], maps.features.device),
+                # In the features, a requested superpixel spans about `pos_scale`. Here, a fine one must.
+                position_weight=options.pos_scale_dist * math.isqrt(n_fine) / math.isqrt(self.plan.n_cells),
+                sample_step=self.model.sample_step,
+                only_labels=only_labels,
+            )
 
     def _split_clusters(self, maps: PixelMaps, labels: Array, objects: np.ndarray | None) -> Array:
         """Split the clusters of an image along the boundaries of its mask constraints."""
@@ -111,30 +119,12 @@ class Clustering:
 
     def _find_labels(self, maps: PixelMaps) -> Array:
         """Return the most likely fine superpixel of each pixel, (..., h, w); `OUTSIDE` beyond the mask."""
-        arguments = self._slic_arguments(maps)
         with self.stopwatch.stage("clustering", on_device=True):
-            labels, inside = slic_labels(**arguments), arguments["mask"]
-            labels = labels if inside is None else torch.where(inside, labels, OUTSIDE)
-            return convert(labels if maps.small.is_batch else labels[0], maps.small.array)
-
-    def _slic_arguments(self, maps: PixelMaps) -> dict[str, Any]:
-        """Return the arguments of `slic` and `slic_labels`."""
-        picture, features, options = maps.small, maps.features, self.plan.options
-        n_fine, _ = self.plan.fine_grid(is_guided=maps.is_guided)
-        # In the features, a requested superpixel spans about `pos_scale`. In the clustering, a fine one must.
-        weights = torch.ones(features.shape[1], dtype=features.dtype, device="cpu")
-        weights[self.model.position_channels] = (
-            options.pos_scale_dist * math.isqrt(n_fine) / math.isqrt(self.plan.n_cells)
-        )
-        return {
-            "pixel_features": features,
-            "n_spixels": n_fine,
-            "n_iter": options.n_iter,
-            "distance": self.model.distance,
-            "mask": None if picture.mask is None else to_device(picture.mask[None], features.device),
-            "channel_weights": to_device(weights, features.device),
-            "sample_step": self.model.sample_step,
-        }
+            labels = self.assign(maps, only_labels=True).labels()
+            labels = as_labels(convert(labels if maps.small.is_batch else labels[0], maps.small.array))
+            if maps.small.mask is not None:  # An edited clustering may ignore it.
+                labels[~maps.small.mask] = OUTSIDE
+            return labels
 
 
 def _like_leaves(features: Tensor, leaves: Array) -> Tensor:
