@@ -132,8 +132,8 @@ def on_first_rank[T](function: Callable[[], T]) -> T:
     return results[0]
 
 
-def data_parallel(model: nn.Module) -> nn.Module:
-    """Wrap a model so that its gradients are means over the ranks.
+def data_parallel(model: nn.Module, *, may_skip_weights: bool = False) -> nn.Module:
+    """Wrap a model so that its gradients are means over the ranks, even if a step `may_skip_weights`.
 
     On a GPU, batch norm uses the batches of all ranks. PyTorch has no such layer for the CPU: there, each
     rank uses its own batch, and the running statistics of rank 0 are kept.
@@ -144,4 +144,5 @@ def data_parallel(model: nn.Module) -> nn.Module:
 
     if next(model.parameters()).device.type != "cpu":
         model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
-    return nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    options = {"gradient_as_bucket_view": True, "find_unused_parameters": may_skip_weights}
+    return nn.parallel.DistributedDataParallel(model, **options)

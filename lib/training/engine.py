@@ -26,7 +26,8 @@ def train(run: Training) -> None:
     If the stop flag is set, the run is saved after the current step; see `Training.saving_on_stop`.
     """
     recipe, settings = run.recipe, run.settings
-    compute_losses = data_parallel(_TaskLosses(run.model))
+    # A distillation does not cluster, so it skips any weights of the clustering.
+    compute_losses = data_parallel(_TaskLosses(run.model), may_skip_weights=recipe.distill_steps > 0)
     with run.saving_on_stop(), _tuned_convolutions():
         run.report_setup()
         loader = run.start_loader()
