@@ -2,15 +2,16 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, Self
+from contextlib import suppress
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from torch import Tensor
 
 from lib.networks.head import Head
-from lib.pipeline.arrays import Array, as_array, cast, sum_at
+from lib.pipeline.arrays import Array, as_array, cast
 from lib.pipeline.encoding.encoder import PixelMaps
-from lib.pipeline.merging.hierarchy import merges_batches
+from lib.pipeline.merging.steps import TooFewRegionsError, merges_batches
 from lib.pipeline.plan import Request
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.preprocessing.scaling import ValueRange
@@ -20,7 +21,7 @@ from lib.runtime.device import count_free_bytes, is_discrete_gpu
 from lib.runtime.errors import InputError, may_be_out_of_memory
 from lib.segmentation.preparation import prepare_batch
 from lib.segmentation.result import Superpixels
-from lib.segmentation.stages import Stages, to_superpixels
+from lib.segmentation.stages import Stages
 
 _CHUNK_PIXELS = 2**19  # of the images that run at once on arrays; more would be no faster
 
@@ -153,17 +154,14 @@ def _segment_alone(
 
 def _finish_batch(stages: Stages, maps: PixelMaps) -> Segmented:
     """Run the stages that follow the networks, once for all images if possible."""
-    plan, graph = maps.plan, None
-    if merges_batches(plan) and stages.merge_cost is None:  # A function of the user expects a single image.
-        graph = stages.oversegment(maps, plan)
-    # An image with too few regions has to be split further, which only works for a single one.
-    if graph is None or sum_at(graph.parts, None, len(maps.features)).min() <= plan.n_spixels:
-        return Segmented.of([stages.finish(image) for image in maps.split()])
-    labels, hierarchy = stages.merge(maps, graph, plan.n_spixels)
+    request = maps.plan.request
 
-    def assemble() -> Iterator[Superpixels]:
+    def assemble(labels: Array, hierarchy: Any) -> Iterator[Superpixels]:
         images, arrays = maps.split(), as_array(cast(labels, "int32"))
-        for image, *level in zip(images, arrays, hierarchy.split(images), strict=True):
-            yield stages.complete(to_superpixels(image, *level), image)
+        yield from map(stages.assemble, images, arrays, hierarchy.split(images), strict=True)
 
-    return Segmented(labels, assemble())
+    if merges_batches(maps.plan) and stages.merge_cost is None:  # A user's function expects a single image.
+        with suppress(TooFewRegionsError):
+            _, labels, hierarchy = stages.run_steps(maps, request)
+            return Segmented(labels, assemble(labels, hierarchy))
+    return Segmented.of([stages.segment(image, request) for image in maps.split()])

@@ -480,7 +480,7 @@ class Segmenter(SentByValue):
         stages = self._select_stages()
         plan = stages.planner(maps.whole, Request(to_count(n_spixels), connected=False), encoded=maps.plan)
         plan = plan._replace(request=plan.request._replace(connected=connected, exact=exact))
-        return stages.finish(maps._replace(plan=plan))
+        return stages.segment(maps._replace(plan=plan), plan.request)
 
     def is_merged(self, n_spixels: int) -> bool:
         """Return True if regions are merged, which makes the number of superpixels exact.
@@ -577,7 +577,7 @@ def segment_encoded(
     """Return the result of a call, and the maps from which it was computed."""
     stages = segmenter._select_stages()
     maps = stages.encode(picture, request)
-    return stages.finish(maps), maps
+    return stages.segment(maps, request), maps
 
 
 def learned_features(segmenter: Segmenter, maps: PixelMaps) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Run the stages of the pipeline on a prepared image, and assemble its `Superpixels`."""
+"""The steps of the method from top to bottom, in `Stages.run_steps`, and the assembly of their result."""
 
 import math
 from collections.abc import Callable
@@ -11,8 +11,9 @@ from torch import Tensor
 from lib.networks.layers import append_features, upsample_cropped
 from lib.pipeline.arrays import Array
 from lib.pipeline.encoding.encoder import Described, Encoder, PixelMaps
-from lib.pipeline.merging.hierarchy import Hierarchy, build_hierarchy
+from lib.pipeline.merging.hierarchy import Hierarchy
 from lib.pipeline.merging.merge_cost import MergeCost
+from lib.pipeline.merging.steps import build_hierarchy, merge, place, refine, upsample
 from lib.pipeline.oversegmentation.clustering import Clustering
 from lib.pipeline.plan import Plan, Planner, Request
 from lib.pipeline.preprocessing.image import Picture
@@ -31,9 +32,45 @@ class Stages(NamedTuple):
     with_placement: bool
     heap_anchors: list[np.ndarray]  # belong to the segmenter, and keep memory for its next image
 
-    def segment(self, picture: Picture, request: Request, given: Tensor | None = None) -> Superpixels:
-        """Run all stages on a single image. Its pixel features may be `given`."""
-        return self.finish(self.encode(picture, request, given), given)
+    def run_steps(
+        self, images: Picture | PixelMaps, request: Request, given: Tensor | None = None
+    ) -> tuple[PixelMaps, Array, Hierarchy | None]:
+        """Run the steps of docs/method.md on an image or a batch, which may be encoded already."""
+        maps = images if isinstance(images, PixelMaps) else self.encode(images, request, given)
+
+        clustering = self.clustering(maps.plan)
+        clusters = clustering.cluster(maps)  # calls `SuperpixelModel.cluster`
+        if not maps.plan.is_merged:  # as in the paper
+            return maps, clustering.keep_clusters(maps, clusters), None
+        graph = clustering.build_graph(maps, clusters)
+        graph = clustering.dissolve_rims(maps, graph)
+        graph = self._add_focus(maps, graph)
+
+        with self.encoder.stopwatch.stage("merging", on_device=maps.picture.is_batch):
+            level = merge(maps, graph, maps.plan.n_spixels, self.merge_cost)
+            level = refine(level)
+            level = upsample(level, with_placement=self.with_placement)
+            level = place(level) if self.with_placement else level
+            return maps, *build_hierarchy(level)
+
+    def oversegment(self, maps: PixelMaps, plan: Plan) -> RegionGraph:
+        """Run only the steps that lead to the graph, for callers that use or change it before merging."""
+        clustering = self.clustering(plan)
+        graph = clustering.build_graph(maps, clustering.cluster(maps))
+        return self._add_focus(maps, clustering.dissolve_rims(maps, graph))
+
+    def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> tuple[Array, Hierarchy]:
+        """Run only the steps that follow the graph."""
+        with self.encoder.stopwatch.stage("merging"):
+            level = refine(merge(maps, graph, n_spixels, self.merge_cost))
+            level = upsample(level, with_placement=self.with_placement)
+            return build_hierarchy(place(level) if self.with_placement else level)
+
+    def segment(
+        self, image: Picture | PixelMaps, request: Request, given: Tensor | None = None
+    ) -> Superpixels:
+        """Run the steps on a single image, and `assemble` its result. Its pixel features may be `given`."""
+        return self.assemble(*self.run_steps(image, request, given), given)
 
     def describe(
         self, picture: Picture, request: Request, given: Tensor | None = None
@@ -54,21 +91,9 @@ class Stages(NamedTuple):
         plan, ((_, described),) = self.describe(picture, request, given)
         return self.encoder(described, plan, given)
 
-    def finish(self, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
-        """Run the stages that follow the networks on a single image."""
-        plan = maps.plan
-        if plan.is_merged:
-            labels, hierarchy = self.merge(maps, self.oversegment(maps, plan), plan.n_spixels)
-            superpixels = to_superpixels(maps, labels, hierarchy)
-        else:  # The clusters are the superpixels, without a hierarchy.
-            labels = self.clustering(plan).labels(maps)
-            superpixels = Superpixels(labels, maps.picture.original_rgb, plan.n_cells)
-        return self.complete(superpixels, maps, given)
-
-    def oversegment(self, maps: PixelMaps, plan: Plan) -> RegionGraph:
-        """Return the graph of the fine regions, with the focus on each. Only a single image may have one."""
-        graph, picture = self.clustering(plan).region_graph(maps), maps.small
-        focus = picture.focus
+    def _add_focus(self, maps: PixelMaps, graph: RegionGraph) -> RegionGraph:
+        """Return the graph with the focus on each region. Only a single image may have a focus."""
+        picture, focus = maps.small, maps.small.focus
         if picture.points is not None:
             from lib.apps.clicks.focus import select_focus
 
@@ -78,13 +103,14 @@ class Stages(NamedTuple):
             return graph
         return graph._replace(focus=sum_regions(graph.leaves, focus, len(graph.sizes)) / graph.sizes)
 
-    def merge(self, maps: PixelMaps, graph: RegionGraph, n_spixels: int) -> tuple[Array, Hierarchy]:
-        """Merge the fine regions, and return the label maps with their hierarchy."""
-        with self.encoder.stopwatch.stage("merging", on_device=maps.picture.is_batch):
-            return build_hierarchy(maps, graph, n_spixels, self.merge_cost, self.with_placement)
-
-    def complete(self, superpixels: Superpixels, maps: PixelMaps, given: Tensor | None = None) -> Superpixels:
+    def assemble(
+        self, maps: PixelMaps, labels: np.ndarray, hierarchy: Hierarchy | None, given: Tensor | None = None
+    ) -> Superpixels:
         """Add what was requested besides the labels, and restore the size of the whole image."""
+        if hierarchy is None:
+            superpixels = Superpixels(labels, maps.picture.original_rgb, maps.plan.n_cells)
+        else:
+            superpixels = to_superpixels(maps, labels, hierarchy)
         if maps.plan.request.with_features:
             learned = self.encoder.learned_features(maps)
             superpixels = add_features(superpixels, maps, learned, self.encoder.model.n_learned_features)

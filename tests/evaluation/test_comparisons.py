@@ -27,8 +27,8 @@ from lib.metrics import score_label_maps
 from lib.networks.detector import ContourNetwork
 from lib.networks.unet import UNetExtractor
 from lib.runtime import reuse
+from lib.segmentation import stages
 from lib.segmentation.segmenter import Segmenter
-from lib.segmentation.stages import Stages
 
 
 @pytest.fixture
@@ -240,13 +240,13 @@ def test_without_the_boundary_map_a_model_has_the_scores_of_its_features(bsds_ro
 
 @pytest.mark.slow
 def test_a_composite_merges_without_any_boundary_map(flow_argv, monkeypatch):
-    graphs, merge = [], Stages.merge
+    graphs, merge = [], stages.merge
 
-    def note_maps(self, maps, *arguments):
+    def note_maps(maps, *arguments):
         graphs.append((maps.contours, maps.extra_contours, maps.embedding is not None))
-        return merge(self, maps, *arguments)
+        return merge(maps, *arguments)
 
-    monkeypatch.setattr(Stages, "merge", note_maps)
+    monkeypatch.setattr(stages, "merge", note_maps)
     argv = [each for each in flow_argv if "optflow" not in each]
     eval_optflow_composite_model.main([*argv, "--nspix=6", "--metrics=asa", "--no_boundary_map"])
     assert set(graphs) == {(None, None, False), (None, None, True)}

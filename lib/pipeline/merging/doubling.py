@@ -4,6 +4,7 @@ Each doubling repeats the labels, and then moves boundary pixels to the adjacent
 their neighbors, their color and their depth better. Only simple points move, which preserves the topology.
 """
 
+import math
 from typing import NamedTuple
 
 import numpy as np
@@ -20,7 +21,6 @@ from lib.pipeline.arrays import (
     take,
     to_bits,
 )
-from lib.pipeline.merging.placement import Placement
 from lib.pipeline.preprocessing.image import Picture
 from lib.pipeline.regions.connectivity import OUTSIDE
 from lib.pipeline.regions.neighborhoods import Neighborhoods
@@ -40,38 +40,33 @@ class Doubling(NamedTuple):
     """The images and maps that guide the upsampling of label maps by a `factor`, which is a power of 2."""
 
     picture: Picture  # (H, W)
-    small: Picture  # (h, w)
+    small: Picture  # at the size of the label maps
     factor: int
     contours: Array | None = None  # (h, w): boundary map; without it, the color always counts
     steps: Array | None = None  # (h, w, C): strength of the steps of each extra channel
+    level: int = 0  # number of doublings since the size (h, w)
 
-    def upsample(self, labels: Array, placement: Placement | None = None) -> Array:
-        """Upsample label maps (..., h, w) to (..., H, W). Pixels that are `OUTSIDE` never move.
-
-        The `placement` of these labels follows the first doubling, which then has less to do.
-        """
-        coarse, dtype = self.small, "int16" if labels.max() < 2**15 else "int32"  # Small labels are faster.
-        for level in range(self.factor.bit_length() - 1):
-            fine, labels = self.picture.downsample(self.factor >> (level + 1)), cast(labels, dtype)
-            labels = self._double(labels, coarse, fine, level, only_corners=placement is not None)
-            if placement is not None:
-                labels, placement = placement.apply(as_labels(labels), fine.rgb), None
-            coarse = fine
+    def upsample(self, labels: Array) -> Array:
+        """Upsample label maps to (..., H, W). Pixels that are `OUTSIDE` never move."""
+        remaining = self
+        while remaining.factor > 1:
+            labels, remaining = remaining.double(labels)
         return as_labels(labels)
 
-    def _double(
-        self, labels: Array, coarse: Picture, fine: Picture, level: int, *, only_corners: bool
-    ) -> Array:
-        """Upsample the labels of `coarse`, which is 2 ** `level` times as large as `small`, to `fine`.
+    def double(self, labels: Array, *, only_corners: bool = False) -> tuple[Array, Doubling]:
+        """Double label maps once, and return them with the remaining upsampling.
 
         With `only_corners`, straight boundaries move only at the steps of extra channels.
         """
+        coarse, fine, level = self.small, self.picture.downsample(self.factor // 2), self.level
+        labels = cast(labels, "int16" if labels.max() < 2**15 else "int32")  # Small labels are faster.
         xp, (height, width), (n_rows, n_cols) = namespace(labels), fine.shape, labels.shape[-2:]
         grid = Neighborhoods((*labels.shape[:-2], height, width), like=labels)
         doubled = repeat(repeat(labels, 2, 2 * n_cols, axis=-1), 2, 2 * n_rows, axis=-2)
         flat = grid.pad(doubled[..., :height, :width], OUTSIDE)
         steps_in_rows = labels[..., 1:] != labels[..., :-1]
         steps_in_columns = labels[..., 1:, :] != labels[..., :-1, :]
+        map_height, map_width = math.ceil(n_rows / 2**level), math.ceil(n_cols / 2**level)
         has_step = (self.steps > _MIN_STEP).any(-1) if only_corners and self.steps is not None else None
 
         # The four pixels of a cell take turns. Those of one turn are never adjacent, so they move at once.
@@ -101,7 +96,7 @@ class Doubling(NamedTuple):
             support = grid.n_bits.take(to_bits(around == other)) - grid.n_bits.take(neighbors)
             can_move = grid.is_simple.take(neighbors) & (xp.minimum(own, other) != OUTSIDE)
 
-            map_idx = (image * self.small.shape[0] + (row >> level)) * self.small.shape[1] + (col >> level)
+            map_idx = (image * map_height + (row >> level)) * map_width + (col >> level)
             if self.contours is not None and self.steps is None:
                 # Most boundaries lie in flat areas, where the color cannot outweigh the neighbors of a pixel.
                 can_move &= support + _MAX_COLOR_GAIN * (self.contours.take(map_idx) / _FULL_BOUNDARY) > 0
@@ -110,7 +105,7 @@ class Doubling(NamedTuple):
             other_cell = cell + xp.where(is_sideways.take(kept), dx, dy * n_cols)
             gain = self._compare(coarse, fine, grid.unpadded(pixel), cell, other_cell, map_idx.take(kept))
             flat[pixel] = xp.where(gain + support.take(kept) > 0, other.take(kept), own.take(kept))
-        return grid.crop(flat)
+        return grid.crop(flat), self._replace(small=fine, factor=self.factor // 2, level=level + 1)
 
     def _compare(
         self,

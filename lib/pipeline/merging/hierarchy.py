@@ -1,4 +1,4 @@
-"""Third stage of the pipeline: merge the fine regions into a hierarchy, and refine one of its levels."""
+"""The superpixel hierarchy of an image, from which any number of superpixels can be cut."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -10,21 +10,12 @@ from lib.pipeline.arrays import Array, as_array, cast, copy
 from lib.pipeline.encoding.encoder import PixelMaps
 from lib.pipeline.merging.doubling import Doubling
 from lib.pipeline.merging.merge_cost import MergeCost
-from lib.pipeline.merging.merge_tree import MergeTree, merge_graph, merge_regions
-from lib.pipeline.merging.placement import Placement
-from lib.pipeline.merging.refinement import settle_borders
+from lib.pipeline.merging.merge_tree import MergeTree, merge_graph
 from lib.pipeline.merging.upsampling import upsample_labels
-from lib.pipeline.plan import Area, Plan
 from lib.pipeline.preprocessing.image import Picture
-from lib.pipeline.preprocessing.masks import Quotas
 from lib.pipeline.regions.connectivity import (
     OUTSIDE,
-    fill_from_neighbors,
-    find_components,
-    find_fragments,
-    label_of_regions,
     look_up,
-    number_by_first,
 )
 from lib.pipeline.regions.counts import enforce_count
 from lib.pipeline.regions.region_graph import RegionGraph, rebuild_graph
@@ -99,56 +90,11 @@ class Hierarchy:
         for idx, (regions, graph) in enumerate(self._graph.split()):
             first = refined[regions.start]
             own_leaves = None if leaves is None else leaves[idx] - regions.start
-            own = _prepare_upsampling(images[idx], graph, own_leaves, refined[regions] - first, None)
+            own = start_hierarchy(images[idx], graph, own_leaves, refined[regions] - first, None)
             yield own if doubled is None else replace(own, _doubled=doubled[idx] - first)
 
 
-def merges_batches(plan: Plan) -> bool:
-    """Return True if `build_hierarchy` takes batches with this plan. Other plans merge again at full size."""
-    return plan.is_merged and (plan.factor == 1 or (plan.doubles_labels and plan.with_contours))
-
-
-def build_hierarchy(
-    maps: PixelMaps, graph: RegionGraph, n_spixels: int, merge_cost: MergeCost | None, with_placement: bool
-) -> tuple[Array, Hierarchy]:
-    """Merge the regions of each image to `n_spixels` superpixels, refine their boundaries, and upsample them.
-
-    `merge_cost` replaces the default cost. Boundaries are only refined and placed under a boundary map. In a
-    batch, each image must have more than `n_spixels` regions.
-
-    Returns the label maps (..., H, W), and the hierarchy of which they are a level.
-    """
-    picture, plan, refined, leaves = maps.picture, maps.plan, None, None
-    if graph.contours is not None or (plan.factor == 1 and plan.quotas is None):
-        regions = _merge_regions(graph, n_spixels, plan.quotas, merge_cost, plan.factor)
-        if picture.is_batch or regions.max() < n_spixels < len(regions):
-            refined, leaves = regions, None if graph.contours is None else settle_borders(graph, regions)
-    hierarchy = _prepare_upsampling(maps, graph._replace(features=None), leaves, refined, merge_cost)
-    doubling, leaves = hierarchy._doubling, hierarchy._leaves
-
-    # Joint bilateral upsampling and mask constraints need repairs that only the hierarchy makes.
-    if refined is None or (plan.factor > 1 and doubling is None):
-        return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
-    labels = look_up(refined, graph.leaves if leaves is None else leaves)
-    if doubling is not None:
-        shape = Area(picture.shape).downsample(plan.factor // 2).shape  # after the first doubling
-        placement = Placement.find(graph, refined, labels, maps.steps, shape) if with_placement else None
-        labels = _apply_mask(doubling.upsample(labels, placement), picture.mask)
-        hierarchy = replace(hierarchy, _doubled=labels)
-        if picture.within is not None:
-            return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
-    if doubling is None or picture.mask is None:
-        labels = labels if leaves is None else number_by_first(labels)  # Moved pixels may change the order.
-        return labels - labels[:, :1, :1] if picture.is_batch else labels, hierarchy
-    # Details of the mask that vanish in the downsampled image can still split or remove a superpixel.
-    components = find_components(labels)
-    is_intact = np.array_equal(np.sort(components.labels), np.arange(n_spixels))
-    if is_intact:
-        return components.leaves, hierarchy
-    return _cut_at_full_size(hierarchy, n_spixels, plan.quotas)
-
-
-def _prepare_upsampling(
+def start_hierarchy(
     maps: PixelMaps,
     graph: RegionGraph,
     leaves: Array | None,
@@ -156,52 +102,25 @@ def _prepare_upsampling(
     merge_cost: MergeCost | None,
 ) -> Hierarchy:
     """Return a hierarchy with what it needs to reach the size of the image; see there for the arguments."""
-    picture, factor, doubling = maps.picture, maps.factor, None
+    picture, factor, doubling = maps.picture, maps.factor, plan_doubling(maps, graph)
     if factor > 1:
         leaves = graph.leaves if leaves is None else leaves
-        if maps.plan.doubles_labels:
-            # The hierarchy upsamples again later, when the caller may have overwritten its channels.
-            extra = None if maps.steps is None else copy(picture.extra)
-            small = Picture(maps.small.rgb, maps.small.extra)
-            doubling = Doubling(Picture(picture.rgb, extra), small, factor, graph.contours, maps.steps)
-        else:
+        if doubling is None:
             leaves = upsample_labels(leaves, maps.small.rgb, picture.rgb, factor)
+        elif maps.steps is not None:  # It upsamples later, when the caller may have overwritten its channels.
+            doubling = doubling._replace(picture=Picture(picture.rgb, copy(picture.extra)))
     return Hierarchy(
         picture.rgb, graph, leaves, refined, picture.within, factor, doubling, picture.mask, merge_cost
     )
 
 
-def _merge_regions(
-    graph: RegionGraph, n_spixels: int, quotas: Quotas | None, merge_cost: MergeCost | None, factor: int
-) -> Array:
-    """Return the superpixel of each region. Parts of a mask that downsampling joins add up their quotas."""
-    counts: int | np.ndarray = n_spixels
-    if quotas is not None and len(quotas.counts) > 1:
-        parts = find_components(np.minimum(graph.leaves, 0)).leaves
-        counts = np.bincount(parts[tuple(quotas.pixels // factor)], quotas.counts)
-        graph = graph._replace(parts=label_of_regions(graph.leaves, parts))
-    return merge_regions(graph, counts, merge_cost)
-
-
-def _cut_at_full_size(
-    hierarchy: Hierarchy, n_spixels: int, quotas: Quotas | None
-) -> tuple[np.ndarray, Hierarchy]:
-    """Return a label map from the upsampled regions, and a hierarchy of which it is a level."""
-    if quotas is None or len(quotas.counts) == 1:
-        return hierarchy.cut(n_spixels), hierarchy
-    graph, merge_cost = hierarchy.graph, hierarchy._merge_cost
-    regions = _merge_regions(graph, n_spixels, quotas, merge_cost, factor=1)
-    hierarchy = Hierarchy(hierarchy.image_rgb, graph._replace(settled=regions), _merge_cost=merge_cost)
-    return look_up(regions, graph.leaves), hierarchy
-
-
-def _apply_mask(labels: Array, mask: np.ndarray | None) -> Array:
-    """Mask an upsampled label map. Fragments that the mask cuts off join an adjacent superpixel."""
-    if mask is None:
-        return labels
-    labels = np.where(mask, labels, np.int32(OUTSIDE))
-    components, sizes, owners = find_components(labels)
-    return fill_from_neighbors(labels, look_up(find_fragments(sizes, owners), components, False))
+def plan_doubling(maps: PixelMaps, graph: RegionGraph) -> Doubling | None:
+    """Return what doubles the label maps of a graph, or None if they are not upsampled in this way."""
+    if maps.factor == 1 or not maps.plan.doubles_labels:
+        return None
+    picture = Picture(maps.picture.rgb, None if maps.steps is None else maps.picture.extra)
+    small = Picture(maps.small.rgb, maps.small.extra)
+    return Doubling(picture, small, maps.factor, graph.contours, maps.steps)
 
 
 def _nest_regions(leaves: np.ndarray, refined: np.ndarray, labels: np.ndarray) -> None:

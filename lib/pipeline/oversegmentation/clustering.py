@@ -32,36 +32,44 @@ class Clustering:
     plan: Plan
     stopwatch: Stopwatch
 
-    @network_inference()
-    def region_graph(self, maps: PixelMaps) -> RegionGraph:
-        """Return the graph of the connected fine regions of an image or a batch.
+    def cluster(self, maps: PixelMaps) -> Array:
+        """Return the most likely fine superpixel of each pixel, (..., h, w); `OUTSIDE` beyond the mask."""
+        with self.stopwatch.stage("clustering", on_device=True):
+            labels = self.assign(maps, only_labels=True).labels()
+            labels = as_labels(convert(labels if maps.small.is_batch else labels[0], maps.small.array))
+            if maps.small.mask is not None:  # An edited clustering may ignore it.
+                labels[~maps.small.mask] = OUTSIDE
+            return labels
 
-        A single image gets at least as many regions as requested.
-        """
-        labels, picture, n_spixels = self._find_labels(maps), maps.small, self.plan.n_spixels
+    @network_inference()
+    def build_graph(self, maps: PixelMaps, clusters: Array) -> RegionGraph:
+        """Return the adjacency graph of the connected components of the clusters."""
         with self.stopwatch.stage("regions", on_device=True):
-            objects = None if picture.within is None else find_parts(picture.within, labels)
-            leaves = find_components(self._split_clusters(maps, labels, objects)).leaves
-            graph = self._dissolve_rims(
-                self._build_graph(maps, leaves, objects, self.model.sample_step), maps
-            )
-            if not picture.is_batch and len(graph.sizes) < n_spixels <= graph.sizes.sum():  # tiny cells
-                graph = self._build_graph(
-                    maps, enforce_count(graph.leaves, n_spixels), objects, sample_step=1
-                )
-            return graph
+            objects = _find_objects(maps, clusters)
+            leaves = find_components(self._split_clusters(maps, clusters, objects)).leaves
+            return self._describe_regions(maps, leaves, objects, self.model.sample_step)
 
     @network_inference()
-    def labels(self, maps: PixelMaps) -> np.ndarray:
+    def dissolve_rims(self, maps: PixelMaps, graph: RegionGraph) -> RegionGraph:
+        """Dissolve the rims. If tiny cells leave a single image with too few regions, some are split."""
+        n_spixels = self.plan.n_spixels
+        with self.stopwatch.stage("regions", on_device=True):
+            graph = self._dissolve_rims(graph, maps)
+            if maps.small.is_batch or not len(graph.sizes) < n_spixels <= graph.sizes.sum():
+                return graph
+            leaves = enforce_count(graph.leaves, n_spixels)
+            return self._describe_regions(maps, leaves, _find_objects(maps, leaves), sample_step=1)
+
+    def keep_clusters(self, maps: PixelMaps, clusters: np.ndarray) -> np.ndarray:
         """Return the label map of the clusters themselves, without region merging, as in the paper."""
-        labels, plan = self._find_labels(maps), self.plan
-        _check_features(*map(float, maps.features.aminmax()))
+        plan = self.plan
+        _check_features(*map(float, maps.features.detach().aminmax()))
         with self.stopwatch.stage("merging"):
             if plan.request.connected:
-                labels = enforce_connectivity(labels, plan.n_cells, mask=labels != OUTSIDE)
+                clusters = enforce_connectivity(clusters, plan.n_cells, mask=clusters != OUTSIDE)
             if plan.request.exact:
-                labels = enforce_count(labels, plan.n_spixels)
-        return labels
+                clusters = enforce_count(clusters, plan.n_spixels)
+        return clusters
 
     def assign(self, maps: PixelMaps, *, only_labels: bool = False) -> SoftAssignment:
         """Return the soft assignment of the pixels to the fine superpixels, as the model clusters them."""
@@ -87,7 +95,7 @@ class Clustering:
         _, cell_width = self.plan.fine_grid(is_guided=maps.is_guided)
         return dissolve_rims(graph, _like_leaves(maps.features, graph.leaves), cell_width)
 
-    def _build_graph(
+    def _describe_regions(
         self, maps: PixelMaps, leaves: Array, objects: np.ndarray | None, sample_step: int
     ) -> RegionGraph:
         """Return the graph of the regions `leaves`, with the settings that region merging needs."""
@@ -117,14 +125,10 @@ class Clustering:
         merging = {name: getattr(plan, name) for name in names}
         return graph._replace(columns=columns, settings=plan.pipeline, **merging)
 
-    def _find_labels(self, maps: PixelMaps) -> Array:
-        """Return the most likely fine superpixel of each pixel, (..., h, w); `OUTSIDE` beyond the mask."""
-        with self.stopwatch.stage("clustering", on_device=True):
-            labels = self.assign(maps, only_labels=True).labels()
-            labels = as_labels(convert(labels if maps.small.is_batch else labels[0], maps.small.array))
-            if maps.small.mask is not None:  # An edited clustering may ignore it.
-                labels[~maps.small.mask] = OUTSIDE
-            return labels
+
+def _find_objects(maps: PixelMaps, labels: Array) -> np.ndarray | None:
+    """Return the connected objects of the mask constraints of an image, if it has any."""
+    return None if maps.small.within is None else find_parts(maps.small.within, labels)
 
 
 def _like_leaves(features: Tensor, leaves: Array) -> Tensor:
