@@ -15,6 +15,7 @@ from lib import cli
 from lib.apps.clicks.network import load_click_network
 from lib.apps.clicks.training.examples import build_click_examples, split_by_content
 from lib.apps.clicks.training.run import train_click_network
+from lib.apps.scenes.click_scenes import ClickData
 from lib.cli.types import existing_dir, non_negative_int, positive_int
 from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
@@ -25,7 +26,6 @@ from lib.optflow.estimation import NEEDS_OPENCV
 from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.errors import InputError, need
 from lib.runtime.notices import RESULT
-from lib.training.scenes.click_scenes import ClickData
 
 EXAMPLES = (
     "python %(prog)s --duts_root DUTS-TR --coco_root COCO_MVal --bsds_root BSR --davis_root DAVIS2017",

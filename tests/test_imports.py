@@ -87,7 +87,7 @@ def find_cycle(graph):
 
 @pytest.mark.slow
 def test_imports_form_no_cycle(graph):
-    assert "lib.slic" in graph["lib.pipeline.oversegmentation.clustering"]
+    assert "lib.slic" in graph["model"]
     assert find_cycle(graph) == []
 
 

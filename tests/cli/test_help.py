@@ -14,9 +14,9 @@ from PIL import Image
 
 from helpers import make_quadrants, write_flo, write_video
 from lib import cli
+from lib.apps.scenes import propagation_clips
 from lib.datasets import davis
 from lib.optflow.archive import write_flow_archive
-from lib.training.scenes import propagation_clips
 
 SCRIPTS = [path.stem for path in sorted(cli.REPO_ROOT.glob("*.py")) if "cli.run(" in path.read_text()]
 BENCHMARKS = [f"benchmarks.benchmark_{name}" for name in ("clicks", "gpu", "methods")]

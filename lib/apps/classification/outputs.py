@@ -15,6 +15,7 @@ from lib.apps.classification.classes import Classes
 from lib.apps.classification.features import DescribedImage, FeatureReader
 from lib.apps.classification.fitting import Classifier
 from lib.apps.classification.objects import NO_SPLIT, CountingRule, find_objects
+from lib.apps.object_tables import Table, average, write_table
 from lib.files.areas import read_pixel_areas
 from lib.files.atomic import remove_leftovers
 from lib.files.geotiff import read_geo_tags
@@ -23,7 +24,6 @@ from lib.files.images import ImageReader
 from lib.files.protection import Output, Stage, replace_together
 from lib.jobs.planning import ImageJob
 from lib.outputs.drawing import draw_boundaries, draw_label_colors, draw_legend, label_colors
-from lib.outputs.tables import Table, average, write_table
 from lib.outputs.writing import (
     MAX_PNG_LABEL,
     OBJECTS,

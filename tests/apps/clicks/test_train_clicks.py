@@ -18,12 +18,12 @@ from lib.apps.clicks.training import examples as click_examples
 from lib.apps.clicks.training.episodes import Episode
 from lib.apps.clicks.training.examples import build_click_examples
 from lib.apps.clicks.training.run import train_click_network, validate
+from lib.apps.scenes import propagation_clips
+from lib.apps.scenes.click_scenes import SceneGenerator
 from lib.checkpoints.weights import read_checkpoint
 from lib.runtime.defaults import CLICK_WEIGHTS
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.run_folder import read_log
-from lib.training.scenes import propagation_clips
-from lib.training.scenes.click_scenes import SceneGenerator
 from scenes import make_scene, make_scenes
 from ssn_superpixels import InputError, Segmenter
 

@@ -11,6 +11,9 @@ import numpy as np
 from tqdm import tqdm
 
 from lib.apps.clicks.regions import ClickRegions, describe_regions
+from lib.apps.scenes.click_scenes import ClickData, SceneGenerator
+from lib.apps.scenes.propagation_clips import ClipGenerator
+from lib.apps.scenes.segmenters import FULL_RESOLUTION, WITHOUT_DETECTOR, load_segmenter
 from lib.apps.video_masks.graph import VideoGraph
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.pipeline.preprocessing.image import Neighbors
@@ -18,9 +21,6 @@ from lib.runtime.defaults import HOLD_OUT_EVERY
 from lib.runtime.errors import RunError
 from lib.runtime.notices import hides_progress
 from lib.runtime.signals import stop_flag
-from lib.training.scenes.click_scenes import ClickData, SceneGenerator
-from lib.training.scenes.propagation_clips import ClipGenerator
-from lib.training.scenes.segmenters import FULL_RESOLUTION, WITHOUT_DETECTOR, load_segmenter
 from lib.video.tracks import count_overlaps
 
 logger = logging.getLogger(__name__)

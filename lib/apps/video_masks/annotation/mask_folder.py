@@ -11,6 +11,7 @@ import torch
 from PIL import Image
 from PIL.PngImagePlugin import PngInfo
 
+from lib.apps.object_tables import OBJECT_COLUMNS, measure_objects
 from lib.apps.video_masks.annotation.mask_reader import to_colors
 from lib.apps.video_masks.annotation.runs import Runs
 from lib.apps.video_masks.annotation.video_record import (
@@ -31,7 +32,6 @@ from lib.files.protection import Output, Stage, check_outputs, replace_together
 from lib.files.videos import NEEDS_AV, Video
 from lib.outputs.drawing import draw_masks
 from lib.outputs.spreadsheets import open_table
-from lib.outputs.tables import OBJECT_COLUMNS, measure_objects
 from lib.outputs.video_writing import encode_video
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError, need

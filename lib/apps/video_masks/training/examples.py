@@ -11,6 +11,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from tqdm import trange
 
+from lib.apps.scenes.propagation_clips import ClipGenerator
+from lib.apps.scenes.segmenters import WITHOUT_DETECTOR, load_segmenter
 from lib.apps.video_masks.linking import LinkedVideo, default_flow
 from lib.apps.video_masks.propagation.masks import measure_labels
 from lib.apps.video_masks.propagation.propagator import Propagator
@@ -19,8 +21,6 @@ from lib.apps.video_masks.regions import count_embedding
 from lib.apps.video_masks.sources import accept_video
 from lib.datasets.base import FileDataset
 from lib.runtime.notices import hides_progress
-from lib.training.scenes.propagation_clips import ClipGenerator
-from lib.training.scenes.segmenters import WITHOUT_DETECTOR, load_segmenter
 from lib.video.frames import FrameFiles
 
 logger = logging.getLogger(__name__)

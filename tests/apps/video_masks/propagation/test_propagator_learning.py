@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from lib.apps.scenes.propagation_clips import ClipGenerator
 from lib.apps.video_masks.propagation.propagator import Propagator, load_propagator
 from lib.apps.video_masks.training.examples import build_examples
 from lib.apps.video_masks.training.sweeps import train_propagator, validate
 from lib.datasets.davis import DAVISDataset
-from lib.training.scenes.propagation_clips import ClipGenerator
 from scenes import move_disks
 
 

@@ -14,6 +14,7 @@ import torch
 import train_propagation
 from gradients import check_streams
 from helpers import fails_with, write_davis_splits
+from lib.apps.scenes import propagation_clips
 from lib.apps.video_masks.propagation.propagator import load_propagator
 from lib.apps.video_masks.training import sweeps
 from lib.apps.video_masks.training.examples import build_examples
@@ -22,7 +23,6 @@ from lib.datasets.bsds import BSDSDataset
 from lib.datasets.davis import DAVISDataset
 from lib.runtime.signals import Stop, stop_flag
 from lib.training.run_folder import read_log
-from lib.training.scenes import propagation_clips
 from scenes import make_clip
 from ssn_superpixels import InputError, Segmenter, VideoGraph
 

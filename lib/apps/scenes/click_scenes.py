@@ -9,12 +9,12 @@ from typing import NamedTuple
 import cv2
 import numpy as np
 
+from lib.apps.scenes.backdrops import add_shadow_and_noise, draw_backdrop
+from lib.apps.scenes.shapes import draw_shapes
 from lib.datasets.base import FileDataset, SegmentedImage
 from lib.pipeline.preprocessing.image import Neighbors
 from lib.training.augmentation import recolor, zoom_image
-from lib.training.scenes.backdrops import add_shadow_and_noise, draw_backdrop
 from lib.training.scenes.clips import Clip, degrade, draw_log_uniform, draw_motion, paste, warp
-from lib.training.scenes.shapes import draw_shapes
 from lib.training.scenes.synthetic_motion import move_objects
 
 _SIDES = 290, 390  # Larger images are downsampled until the square root of their area is in this range.

@@ -1,0 +1,1 @@
+"""Generate the training scenes of the networks for clicks and for propagation. They need OpenCV."""
