@@ -1,4 +1,4 @@
-"""The default hyperparameters of the method, and the settings of the pipeline that a checkpoint stores."""
+"""The defaults of what a checkpoint stores. The other constants are in the module of their step."""
 
 from typing import NamedTuple, Self
 

@@ -11,7 +11,7 @@ from PIL import ExifTags, Image, PngImagePlugin
 
 from lib.files.palettes import is_lookup_table, log_lookup_table
 from lib.files.reading import Bands, StoredImage
-from lib.pipeline.preprocessing.pil_images import find_grey_step, pixels_of, turn_upright
+from lib.pipeline.preprocessing.pil_images import pixels_of, turn_upright
 from lib.runtime.errors import need
 from lib.runtime.notices import log_once
 
@@ -55,8 +55,9 @@ def read(path: Path, bands: Bands | None = None) -> StoredImage:
             is_lossy = b"VP8L" not in path.read_bytes()  # the name of pixels without a loss
         elif "I;12" in str(layout):
             white = 2**12 - 1
-        elif image.mode == "L" and (step := find_grey_step(layout)) > 1:
-            pixels, white = pixels // step, 255 // step
+        elif image.mode == "L" and ("L;2" in str(layout) or "L;4" in str(layout)):
+            white = 3 if "L;2" in str(layout) else 15
+            pixels = pixels // (255 // white)  # Pillow spreads these grays over 0 to 255.
         elif ";16" in str(layout) and image.mode.startswith("RGB"):  # Pillow keeps 8 bits
             wide = read_wide_colors(path)
             if wide is not None:

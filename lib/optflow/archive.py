@@ -131,8 +131,7 @@ def write_flow_archive(path: Path, flows: Iterable[np.ndarray], attributes: Mapp
                         f"values, or exceeds {_MAX_FLOW:.0f} pixels"
                     )
                 file[name].resize(pair_idx + 1, axis=0)
-                # The conversion of HDF5 halves some values, such as 1.9999, in h5py 3.11 to 3.14.
-                file[name][pair_idx] = values.astype(np.float16)
+                file[name][pair_idx] = values
             raise_failed_write()
         if FORWARD not in file:
             raise InputError(f"{path.name}: the video has one frame; optical flow needs at least two")

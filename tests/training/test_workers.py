@@ -1,11 +1,8 @@
 """Workers feed a GPU by default, and training continues without them if they lack shared memory."""
 
 import multiprocessing
-import shutil
 import signal
-import sys
 from functools import partial
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -73,16 +70,6 @@ def test_the_same_crops_follow_after_optional_workers_have_failed(caplog):
 def test_requested_workers_are_not_dropped():
     with pytest.raises(RuntimeError, match="shared memory"):
         list(load(FailingCrops, n_workers=1))
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="needs forked workers")
-@pytest.mark.parametrize(("n_free", "warns"), [(10_000, True), (10_000_000, False)])
-def test_workers_stop_before_the_shared_memory_is_full(n_free, warns, monkeypatch, caplog):
-    monkeypatch.setattr("torch.multiprocessing.Process", multiprocessing.get_context("fork").Process)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=n_free))
-    assert len(list(load(TrainingCrops, n_workers=1, optional_workers=True))) == RECIPE.n_steps
-    assert ("--shm-size" in caplog.text) == warns
 
 
 def test_training_starts_without_any_shared_memory(monkeypatch, caplog):

@@ -6,8 +6,6 @@ from PIL import ExifTags, Image, TiffImagePlugin
 
 def pixels_of(image: Image.Image) -> np.ndarray:
     """Return the pixels of an open image, (H, W, C), not turned; the last of 2 or 4 channels is alpha."""
-    tiles = getattr(image, "tile", None)
-    grey_step = find_grey_step(tiles[0][3]) if tiles else 1
     if isinstance(image, TiffImagePlugin.TiffImageFile):
         image.filename = ""  # else Pillow maps some files to memory, and turns them wrongly
     image.load()  # which turns TIFF files, and finds the EXIF after the pixels of PNG files
@@ -16,8 +14,6 @@ def pixels_of(image: Image.Image) -> np.ndarray:
         if transparent is None:
             return pixels
         opaque = 2**8 - 1 if image.mode == "L" else 2**16 - 1
-        if transparent < grey_step:  # Before version 13.1, Pillow spreads the pixels, but not this value.
-            transparent *= grey_step
         is_opaque = pixels != transparent
         return np.concatenate([pixels, (opaque * is_opaque).astype(pixels.dtype)], axis=2)
     if image.has_transparency_data:
@@ -25,11 +21,6 @@ def pixels_of(image: Image.Image) -> np.ndarray:
     elif image.mode != "RGB":
         image = image.convert("L" if image.mode == "1" else "RGB")
     return np.asarray(image).reshape(image.height, image.width, -1)
-
-
-def find_grey_step(layout: object) -> int:
-    """Return the step between greys of few bits, which Pillow spreads over 0 to 255."""
-    return 85 if "L;2" in str(layout) else 17 if "L;4" in str(layout) else 1
 
 
 def turn_upright(pixels: np.ndarray, image: Image.Image) -> np.ndarray:
