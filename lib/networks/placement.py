@@ -10,13 +10,6 @@ from lib.runtime.defaults import PLACEMENT_WEIGHTS
 _N_HIDDEN, _N_OUTPUTS = 48, 12
 
 
-class _Linear(nn.Linear):
-    def reset_parameters(self) -> None:
-        # On the meta device, the initialization imports SymPy, which takes longer than segmenting an image.
-        if not self.weight.is_meta:
-            super().reset_parameters()
-
-
 class PlacementNetwork(nn.Sequential):
     """A perceptron that rates the 6x2 pixels around each crack between two superpixels A and B.
 
@@ -26,11 +19,11 @@ class PlacementNetwork(nn.Sequential):
 
     def __init__(self, n_inputs: int) -> None:
         super().__init__(
-            _Linear(n_inputs, _N_HIDDEN),
+            nn.Linear(n_inputs, _N_HIDDEN),
             nn.ReLU(),
-            _Linear(_N_HIDDEN, _N_HIDDEN),
+            nn.Linear(_N_HIDDEN, _N_HIDDEN),
             nn.ReLU(),
-            _Linear(_N_HIDDEN, _N_OUTPUTS),
+            nn.Linear(_N_HIDDEN, _N_OUTPUTS),
             nn.Tanh(),
         )
 
@@ -39,7 +32,7 @@ class PlacementNetwork(nn.Sequential):
 def load_placement_network(device: torch.device) -> PlacementNetwork:
     """Load the pretrained network, which serves all models, without drawing random numbers."""
     weights = torch.load(PLACEMENT_WEIGHTS, map_location="cpu", weights_only=True)["weights"]
-    with torch.device("meta"):
+    with torch.device("cpu"), torch.random.fork_rng(devices=[]):
         network = PlacementNetwork(n_inputs=weights["0.weight"].shape[1])
     network.load_state_dict(weights, assign=True)
     return network.requires_grad_(False).to(device)

@@ -40,8 +40,8 @@ from lib.runtime.settings import check_settings
 from lib.runtime.workers import SentByValue
 from lib.segmentation.batches import count_on_device, run_in_chunks, segment_chunks, segment_pictures
 from lib.segmentation.preparation import prepare_image
-from lib.segmentation.result import Superpixels, paste_window
-from lib.segmentation.stages import Stages, to_superpixels
+from lib.segmentation.result import Superpixels
+from lib.segmentation.stages import Stages
 from model import SuperpixelModel
 
 _DEFAULT_COUNT = DefaultInt(200)
@@ -457,8 +457,8 @@ class Segmenter(SentByValue):
         Superpixels
             The superpixels at the size of the image, with their hierarchy.
         """
-        labels, hierarchy = self._select_stages().merge(maps, graph, to_count(n_spixels))
-        return paste_window(to_superpixels(maps, labels, hierarchy), maps.plan.window, maps.whole)
+        stages = self._select_stages()
+        return stages.assemble(maps, *stages.merge(maps, graph, to_count(n_spixels)))
 
     def cluster(
         self, maps: PixelMaps, n_spixels: int, *, connected: bool = True, exact: bool = False

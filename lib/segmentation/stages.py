@@ -107,10 +107,14 @@ class Stages(NamedTuple):
         self, maps: PixelMaps, labels: np.ndarray, hierarchy: Hierarchy | None, given: Tensor | None = None
     ) -> Superpixels:
         """Add what was requested besides the labels, and restore the size of the whole image."""
-        if hierarchy is None:
-            superpixels = Superpixels(labels, maps.picture.original_rgb, maps.plan.n_cells)
-        else:
-            superpixels = to_superpixels(maps, labels, hierarchy)
+        superpixels = Superpixels(
+            labels,
+            maps.picture.original_rgb,
+            maps.plan.n_cells if hierarchy is None else hierarchy.n_clustered,
+            hierarchy=hierarchy,
+            reduced_by=maps.factor,
+            within=maps.picture.within,
+        )
         if maps.plan.request.with_features:
             learned = self.encoder.learned_features(maps)
             superpixels = add_features(superpixels, maps, learned, self.encoder.model.n_learned_features)
@@ -134,18 +138,6 @@ class Stages(NamedTuple):
                 embedding = upsample_cropped(embedding, maps.features, coarse.factor)
                 maps = maps._replace(features=append_features(maps.features, embedding))
         return replace(superpixels, soft_assignment=self.clustering(plan).assign(maps))
-
-
-def to_superpixels(maps: PixelMaps, labels: np.ndarray, hierarchy: Hierarchy) -> Superpixels:
-    """Return the result for a level of the hierarchy of an image."""
-    return Superpixels(
-        labels,
-        maps.picture.original_rgb,
-        hierarchy.n_clustered,
-        hierarchy=hierarchy,
-        reduced_by=maps.factor,
-        within=maps.picture.within,
-    )
 
 
 def add_features(superpixels: Superpixels, maps: PixelMaps, learned: np.ndarray, n_base: int) -> Superpixels:

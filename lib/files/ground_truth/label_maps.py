@@ -112,8 +112,8 @@ def read_label_map(file: Path, size: tuple[int, int] | None = None, *, is_named:
                 raise InputError(f"must be an array (H, W) of integers, got {labels.dtype} of {labels.shape}")
             return labels.astype(np.uint8) if labels.dtype == bool else labels
         check_header(file, size)
-        # TIFF files that Pillow cannot open are read below. It turns some wrongly if it opens them by name.
-        with suppress(UnidentifiedImageError), file.open("rb") as stream, Image.open(stream) as image:
+        # TIFF files that Pillow cannot open are read below.
+        with suppress(UnidentifiedImageError), Image.open(file) as image:
             if image.mode in ("1", "P"):
                 labels = read_upright(file, image).astype(np.int32)
                 tags = getattr(image, "tag_v2", {})

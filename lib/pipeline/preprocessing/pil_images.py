@@ -1,13 +1,11 @@
 """Convert PIL images to upright arrays."""
 
 import numpy as np
-from PIL import ExifTags, Image, TiffImagePlugin
+from PIL import ExifTags, Image
 
 
 def pixels_of(image: Image.Image) -> np.ndarray:
     """Return the pixels of an open image, (H, W, C), not turned; the last of 2 or 4 channels is alpha."""
-    if isinstance(image, TiffImagePlugin.TiffImageFile):
-        image.filename = ""  # else Pillow maps some files to memory, and turns them wrongly
     image.load()  # which turns TIFF files, and finds the EXIF after the pixels of PNG files
     if image.mode == "L" or image.mode.startswith(("I", "F")):
         pixels, transparent = np.asarray(image)[..., None], image.info.get("transparency")
