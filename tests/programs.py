@@ -7,7 +7,10 @@ project. A test of what a program imports, or of its exit handlers, needs `run_i
 import gc
 import multiprocessing
 import os
+import re
 import runpy
+import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -79,3 +82,27 @@ def _run(arguments, folder, search_path, outputs, environment):
     else:
         sys.argv = arguments
         runpy.run_path(first, run_name="__main__")
+
+
+def copy_code(folder):
+    """Copy the code of the project to a folder, in which a test may edit and run it."""
+    shutil.copytree(REPO_ROOT / "lib", folder / "lib")
+    (folder / "trained_models").symlink_to(REPO_ROOT / "trained_models")
+    for script in REPO_ROOT.glob("*.py"):
+        shutil.copy(script, folder)
+
+
+def edit_as_in_the_manual(heading, folder):
+    """Apply the diff of a section of docs/modifying.md to a copy of the code, and return its commands."""
+    copy_code(folder)
+    section = (
+        (REPO_ROOT / "docs/modifying.md").read_text("utf-8").split(f"## {heading}\n")[1].split("\n##")[0]
+    )
+    diff, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    for name, hunk in re.findall(r"^--- ([\w/.]+).*\n((?:[+ ].*\n)+)", diff, re.MULTILINE):
+        (context,) = re.findall(r"^ (.*)", hunk, re.MULTILINE)  # The added lines surround this one.
+        code = (folder / name).read_text("utf-8")
+        assert code.count(context) == 1, context
+        edited = "\n".join(line[1:] for line in hunk.splitlines())
+        (folder / name).write_text(code.replace(context, edited), "utf-8")
+    return [shlex.split(command)[1:] for command in commands.splitlines()]

@@ -1,9 +1,5 @@
 """The example of the manual adds a loss term."""
 
-import re
-import shlex
-import shutil
-
 import pytest
 import torch
 
@@ -12,21 +8,11 @@ from lib.training import tasks
 from lib.training.build_models import build_channel_composite
 from lib.training.recipe import Recipe
 from lib.training.run_folder import read_log
-from programs import REPO_ROOT, run_python
+from programs import REPO_ROOT, edit_as_in_the_manual, run_python
 from scenes import make_scenes
 
 PAGE = (REPO_ROOT / "docs/modifying.md").read_text("utf-8")
 SHORT = "--train_iter 1 --batchsize 1 --crop_size 48 --nspix 4 --val_nspix 6 --nworkers 0 --device cpu"
-
-
-def apply_diff(diff, root):
-    """Insert the added lines of each hunk next to its only other line."""
-    for name, hunk in re.findall(r"^--- ([\w/.]+).*\n((?:[+ ].*\n)+)", diff, re.MULTILINE):
-        (context,) = re.findall(r"^ (.*)", hunk, re.MULTILINE)
-        code = (root / name).read_text("utf-8")
-        assert code.count(context) == 1, context
-        edited = "\n".join(line[1:] for line in hunk.splitlines())
-        (root / name).write_text(code.replace(context, edited), "utf-8")
 
 
 @pytest.mark.parametrize("weight", [0, 1])
@@ -43,21 +29,14 @@ def test_a_listed_weight_asks_for_the_raw_channels(weight, monkeypatch):
 @pytest.mark.usefixtures("bsds_root")
 @pytest.mark.parametrize("script", ["train_base_model.py", "train_optflow_composite_model.py"])
 def test_the_added_term_is_an_option_and_a_part_of_the_loss(script, davis_root, tmp_path):
-    section = PAGE.split("## Adding a loss term\n")[1].split("\n##")[0]
-    diff, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
-    (command,) = (line for line in commands.splitlines() if script in line)
-    shutil.copytree(REPO_ROOT / "lib", tmp_path / "lib")
-    (tmp_path / "trained_models").symlink_to(REPO_ROOT / "trained_models")
-    for name in ("model.py", "ssn_superpixels.py", script):
-        shutil.copy(REPO_ROOT / name, tmp_path)
-    apply_diff(diff, tmp_path)
+    (command,) = (each for each in edit_as_in_the_manual("Adding a loss term", tmp_path) if script in each)
     options = [*SHORT.split(), "--out_dir=log"]
     if "--davis_root" in command:
         videos = davis_root.rename(tmp_path / "DAVIS2016") / "both.txt"
         options += [f"--davis_train_split={videos}", f"--davis_val_split={videos.with_name('one.txt')}"]
         videos.with_name("one.txt").write_text("car\n")
 
-    run_python([*shlex.split(command)[1:], *options], tmp_path)
+    run_python([*command, *options], tmp_path)
     first, *_ = read_log(tmp_path / "log/log.jsonl")
     assert 0 < first["entropy"] < 0.022  # The entropy of nine candidates is at most 2.2.
     terms = "reconstruction", "position", "entropy", "affinity", "boundaries", "motion"
