@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from scipy.optimize import brentq
 from scipy.stats import t
 
 from lib.datasets.base import groups_of
@@ -28,6 +29,8 @@ from lib.evaluation.tables import (
     summarize,
 )
 from lib.metrics.definitions import ALL_METRICS, Metric
+
+_MIN_P = 1e-100  # The t-quantiles of lower levels overflow.
 
 
 class RunScores(NamedTuple):
@@ -78,15 +81,23 @@ class Comparison(NamedTuple):
 def p_value(difference: float, errors: Sequence[tuple[float, int]]) -> float:
     """Return the two-sided p-value of a difference, given standard errors with their numbers of observations.
 
-    The variances add, and the degrees of freedom are those of Welch and Satterthwaite. One error gives the
-    paired t-test. Errors over samples and over seeds give the min F' test of Clark, "The Language-as-Fixed-
-    Effect Fallacy", 1973. It is conservative, because all errors contain the noise of the single scores.
+    By the bound of Banerjee (Sankhya, 1960), a difference is significant if its square exceeds the sum of
+    each squared error times the squared t-quantile of its own degrees of freedom. The p-value is the level
+    at which both are equal. One error gives the paired t-test.
     """
-    variance = sum(error**2 for error, _ in errors)
-    if variance == 0:
+    sizes, counts = np.array(errors).T
+    if not sizes.any():
         return float(difference == 0)
-    degrees = 1 / sum((error**2 / variance) ** 2 / (count - 1) for error, count in errors)
-    return float(2 * t.sf(abs(difference) / math.sqrt(variance), degrees))
+
+    def excess(log_p: float) -> float:
+        return math.hypot(*sizes * t.isf(math.exp(log_p) / 2, counts - 1)) - abs(difference)
+
+    # The level lies between those of the t-tests with the most and the fewest degrees of freedom.
+    levels = 2 * t.sf(abs(difference) / math.hypot(*sizes), counts[sizes != 0] - 1)
+    low, high = np.log(np.clip([levels.min(), levels.max()], _MIN_P, 1))
+    if not excess(low) > 0:
+        return float(levels.min())
+    return float(levels.max()) if excess(high) >= 0 else math.exp(brentq(excess, low, high))
 
 
 def sign_of(metric: Metric) -> int:
