@@ -96,6 +96,16 @@ def with_commands(text: str) -> str:
     return re.sub(pattern, lambda match: f"{python} -m {PACKAGE}.{match[1]}", text)
 
 
+class Store(argparse.Action):
+    """Store the value of an option. If it takes a list, a repeated option appends to that list."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
+        earlier = getattr(namespace, self.dest, None)
+        if option_string and self.nargs in ("+", "*") and earlier is not None and earlier is not self.default:
+            values = [*earlier, *values]
+        setattr(namespace, self.dest, values)
+
+
 class Parser(argparse.ArgumentParser):
     """Argument parser that shows defaults and reports an error in one line with status 2.
 
@@ -121,6 +131,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(
             prog, f"%(prog)s {usage}", description, formatter_class=_HelpFormatter, allow_abbrev=False
         )
+        self.register("action", None, Store)
         self._optionals.title = "other options"
         self._main_options = main_options
         if main_options:

@@ -31,7 +31,7 @@ _CSV_ENDING = "_img"  # SpixelFCN and AINet add it to the name of the image.
 
 # Superpixels without enforced connectivity have at least this fraction of the pixels in their largest parts.
 _MIN_CONNECTED = 0.4
-_FULL_8_BITS = (255, 256)  # labels, counted from 1 or from 0
+_FULL_8_BITS = range(250, 257)  # labels; they may count from 1, and some colormaps repeat a few colors
 _MAX_COLORS = 256  # of a colormap
 _MAX_EXTENT = 6  # of a superpixel in several parts, in widths of a typical superpixel
 _MAX_COPIED = 0.5  # A file with a larger fraction of the gray values of its image is an overlay.

@@ -6,6 +6,7 @@ import runpy
 import shlex
 import shutil
 import sys
+from argparse import Namespace
 from pathlib import Path
 
 import numpy as np
@@ -149,3 +150,14 @@ def test_examples_run(script, monkeypatch):
         module.main([*argv, *SHORTENED.get(script, "").split()])
         for option in {"--out", "--out_dir"}.intersection(argv):
             assert Path(argv[argv.index(option) + 1]).exists()
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_repeated_option_that_takes_a_list_accumulates(script):
+    parser = importlib.import_module(script).build_parser()
+    for action in parser._actions:
+        if action.option_strings and action.nargs in ("+", "*"):
+            parsed = Namespace(**{action.dest: action.default})
+            for values in (["a"], ["b", "c"]):
+                action(parser, parsed, values, action.option_strings[0])
+            assert getattr(parsed, action.dest) == ["a", "b", "c"], action.dest

@@ -200,6 +200,15 @@ def test_labels_that_a_colormap_has_merged_are_rejected(colormap, n_labels, is_m
         check_superpixels(read_label_map(file), file)
 
 
+@pytest.mark.parametrize("colormap", ["VIRIDIS", "PINK", "HSV", "JET"])
+def test_labels_that_a_colormap_of_opencv_has_merged_are_rejected(colormap, tmp_path):
+    cv2, file = pytest.importorskip("cv2"), tmp_path / "labels.png"
+    labels = np.arange(600).reshape(-1, 25).repeat(3, 0).repeat(3, 1)
+    cv2.imwrite(file, cv2.applyColorMap(np.uint8(labels * 255 / 599), getattr(cv2, f"COLORMAP_{colormap}")))
+    with pytest.raises(InputError, match=r"labels.png .* needs label maps with one value"):
+        check_superpixels(read_label_map(file), file)
+
+
 @pytest.mark.slow
 def test_folders_of_the_same_images_share_the_detector(argv, monkeypatch):
     detect = create_autospec(ContourNetwork.detect, side_effect=ContourNetwork.detect)

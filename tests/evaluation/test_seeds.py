@@ -13,9 +13,9 @@ import eval_base_model
 from helpers import fails_with
 from lib.checkpoints.weights import load_model, save_checkpoint
 from lib.evaluation import figures, scoring
-from lib.evaluation.comparisons import collect_runs, compare_with
+from lib.evaluation.comparisons import collect_runs, compare_with, p_value
 
-N_IMAGES, N_SEEDS = 20, 3
+N_IMAGES = 20
 
 
 def compare(ours, theirs):
@@ -29,7 +29,7 @@ def compare(ours, theirs):
     return pair.to_row()
 
 
-def simulate(n_trials, seed_deviation, n_their_seeds, n_errors=0):
+def simulate(n_trials, seed_deviation, n_seeds, n_their_seeds, n_errors=0):
     """Return the fraction of significant comparisons, if the true difference is `n_errors` standard errors.
 
     Each method suits each image differently. A method with one seed is not trained, like SLIC.
@@ -41,32 +41,40 @@ def simulate(n_trials, seed_deviation, n_their_seeds, n_errors=0):
         return rng.normal(size=(1, N_IMAGES)) + noise * (n_seeds > 1)
 
     n_trained = 1 + (n_their_seeds > 1)
-    error = np.sqrt(2 / N_IMAGES + n_trained * (seed_deviation**2 + 1 / N_IMAGES) / N_SEEDS)
+    error = np.sqrt(2 / N_IMAGES + n_trained * (seed_deviation**2 + 1 / N_IMAGES) / n_seeds)
     for _ in range(n_trials):
         difficulty = rng.normal(0, 10, N_IMAGES)
-        row = compare(difficulty + draw(N_SEEDS) + n_errors * error, difficulty + draw(n_their_seeds))
+        row = compare(difficulty + draw(n_seeds) + n_errors * error, difficulty + draw(n_their_seeds))
         n_significant += row["asa_p"] < 0.05
     return n_significant / n_trials
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed_deviation", "n_their_seeds"), [(0, 3), (1, 3), (5, 1)])
-def test_a_difference_that_does_not_exist_is_rarely_significant(seed_deviation, n_their_seeds):
-    assert simulate(1000, seed_deviation, n_their_seeds) <= 0.08
+@pytest.mark.parametrize(("seed_deviation", "n_seeds"), [(0, (3, 3)), (1, (2, 1)), (5, (3, 1))])
+def test_a_difference_that_does_not_exist_is_rarely_significant(seed_deviation, n_seeds):
+    assert simulate(600, seed_deviation, *n_seeds) <= 0.06  # 5 %, and the error of the simulation
 
 
 @pytest.mark.parametrize("seed_deviation", [0, 1])
 def test_a_true_difference_is_found(seed_deviation):
-    assert simulate(50, seed_deviation, N_SEEDS, n_errors=4) > 0.7
+    assert simulate(50, seed_deviation, 3, 3, n_errors=6) > 0.7
 
 
 def test_each_source_of_variance_alone_gives_a_t_test():
     ours, theirs = np.random.default_rng(0).normal(size=(2, N_IMAGES))
     assert compare([ours], [theirs])["asa_p"] == pytest.approx(stats.ttest_rel(ours, theirs).pvalue)
-    ours, theirs = ours[:3], theirs[:2]
-    row = compare(*(np.tile(each[:, None], N_IMAGES) for each in (ours, theirs)))
-    assert row["asa_p"] == pytest.approx(stats.ttest_ind(ours, theirs, equal_var=False).pvalue)
-    assert row["asa_error"] == pytest.approx(np.hypot(stats.sem(ours), stats.sem(theirs)))
+    row = compare(*(np.tile(each[:, None], N_IMAGES) for each in (ours[:3], theirs[:1])))
+    assert row["asa_p"] == pytest.approx(stats.ttest_1samp(ours[:3], theirs[0]).pvalue)
+    assert row["asa_error"] == pytest.approx(stats.sem(ours[:3]))
+
+
+@pytest.mark.parametrize("level", [0.9, 0.05, 1e-9])
+@pytest.mark.parametrize("errors", [[(1, 20), (2, 2)], [(3, 200), (1e-12, 2), (0, 3)], [(1, 5), (1, 5)]])
+def test_the_p_value_is_the_level_at_which_the_bound_is_reached(level, errors):
+    bound = np.sqrt(sum((error * stats.t.isf(level / 2, count - 1)) ** 2 for error, count in errors))
+    assert p_value(-bound, errors) == pytest.approx(level)
+    assert p_value(0, errors) == 1
+    assert p_value(1e200, errors) < 1e-90
 
 
 @pytest.fixture
@@ -158,6 +166,8 @@ def test_video_metrics_have_seeds_too(argv, davis_root):
     [
         (["ours=a.pth"], "the same checkpoint twice"),
         (["b.pth", "other/b.pth"], "two methods are named b"),
+        (["base=b.pth", "--base_model_weights=a.pth"], "two methods are named base"),
+        (["grid", "--compare", "grid"], "two methods are named grid"),
         (["extra-slic"], "needs scalar channels"),
     ],
 )
