@@ -24,6 +24,7 @@ from lib.evaluation.tables import (
     improved_column,
     list_scores,
     mean,
+    measure_errors,
     number_samples,
     standard_error,
     summarize,
@@ -110,10 +111,13 @@ def collect_runs(rows: Sequence[Row], dataset: Any, seconds: Sequence[float] = (
     groups, _ = groups_of(dataset)
     all_means = average_seeds(summarize(rows, seconds, groups))
     metrics = [metric for name, metric in ALL_METRICS.items() if name in rows[0]]
-    return [
-        RunScores(means, own, number_samples(own, groups), metrics, dataset)
-        for means, own in zip(all_means, group(average_seeds(rows), RUN).values(), strict=True)
-    ]
+    runs = []
+    for means, own in zip(all_means, group(average_seeds(rows), RUN).values(), strict=True):
+        samples = number_samples(own, groups)
+        if "seeds" in means and seconds:
+            means |= measure_errors(own, samples)
+        runs.append(RunScores(means, own, samples, metrics, dataset))
+    return runs
 
 
 def compare_with(model: str, runs: Sequence[RunScores]) -> list[Comparison]:

@@ -13,7 +13,7 @@ import numpy as np
 from lib.datasets.base import check_image, groups_of
 from lib.evaluation.comparisons import Comparison, RunScores, sign_of
 from lib.evaluation.figures import draw_panels, write_sheet
-from lib.evaluation.methods import Method, Run, Setting, display_names
+from lib.evaluation.methods import Method, Run, Setting, display_names, is_stored
 from lib.evaluation.record import PICTURES, EvaluationSet
 from lib.evaluation.seeds import method_of
 from lib.evaluation.tables import group, mean
@@ -39,14 +39,20 @@ def write_examples(
     The images are ranked by the difference between the `evaluated` method and its strongest competitor, in
     the first `shown` metric that needs ground truth. If that competitor is a label folder, all methods get
     its number of superpixels. Without a competitor, the images are ranked by their scores at the median.
-    A method with several seeds is ranked by their mean, and drawn with the first one.
+    A method with several seeds is ranked by their mean, and drawn with the first one. Stored scores have
+    no labels to draw.
     """
     directed = [metric for metric in shown if metric.higher_is_better is not None]
     ranking = [metric for metric in directed if metric.name in PAIR_METRICS] + directed
     if not ranking:
         return
     metric, titles = ranking[0], display_names(methods)
-    methods = [method for method in methods if method.name == method_of(method.name)]
+    methods = [
+        method for method in methods if method.name == method_of(method.name) and not is_stored(method)
+    ]
+    folders: list[Any] = [folder for folder in each.label_folders if not is_stored(folder)]
+    drawn = {method.name for method in (*methods, *folders)}
+    comparisons = [pair for pair in comparisons if pair.theirs.means["method"] in drawn]
     own_runs = [run for run in runs if run.means["method"] == evaluated]
     pos_scale = own_runs[0].means["pos_scale"]
     own_runs = [run for run in own_runs if run.means["pos_scale"] == pos_scale]
@@ -70,7 +76,7 @@ def write_examples(
         for method in sorted(methods, key=lambda method: method.name != BASE):  # as in the tables
             scale = pos_scale if pos_scale in method.pos_scales else method.pos_scales[0]
             columns[titles.get(method.name, method.name)] = method, Setting(n_spixels, scale)
-        columns |= {folder.name: (folder, Setting(None)) for folder in each.label_folders if image in folder}
+        columns |= {folder.name: (folder, Setting(None)) for folder in folders if image in folder}
         rows.append((f"{kind} case", draw_panels(image, columns, metric, cache)))
     if rows:
         write_sheet(out_dir / PICTURES / f"{each.file_name}_comparison.png", rows, caption)

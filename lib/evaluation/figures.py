@@ -12,9 +12,10 @@ from PIL import Image
 
 from lib.datasets.base import SegmentedImage, check_image
 from lib.evaluation.methods import Method, Run, Setting
+from lib.evaluation.published import PublishedScores
 from lib.evaluation.record import PICTURES, EvaluationSet
 from lib.evaluation.scoring import segment_image
-from lib.evaluation.tables import CURVE, Row, deviation_column, group, mean
+from lib.evaluation.tables import CURVE, FEWER_ERRORS, Row, deviation_column, group, mean
 from lib.metrics.definitions import ALL_METRICS, Metric, score_label_maps
 from lib.metrics.label_map import VOID, LabelMap, Pair
 from lib.outputs.drawing import draw_boundaries, draw_flow
@@ -35,25 +36,68 @@ def write_curves(out_dir: Path, dataset: EvaluationSet, runs: Sequence[Row], sho
     Writes `<file_name>_<metric>` and `<file_name>_curves`, as .png and .svg. A band around a line shows the
     standard deviation over the seeds.
     """
-    curves = group(runs, CURVE)
-    is_sweep = len({method for method, _ in curves}) < len(curves)
-    panels: dict[str, dict[str, Curve]] = {}  # The keys are the metric, and then the method.
-    for name in ALL_METRICS:
-        if name not in runs[0] or name == "n_spixels":
-            continue
-        panels[name] = {}
-        for (method, pos_scale), curve_runs in curves.items():
-            line = f"{method}, pos_scale {pos_scale:g}" if is_sweep and pos_scale is not None else method
-            points = sorted(curve_runs, key=lambda run: run["n_spixels"])
-            columns = [each for each in ("n_spixels", name, deviation_column(name)) if each in points[0]]
-            panels[name][line] = tuple([point[column] for point in points] for column in columns)
-    arrows = {True: " ↑", False: " ↓", None: ""}
-    for picture, metrics in {"curves": shown, **{name: [ALL_METRICS[name]] for name in panels}}.items():
-        titled = {each.title + arrows[each.higher_is_better]: panels[each.name] for each in metrics}
-        if titled:
-            figure = plot_curves(titled, x_label="measured superpixels", title=dataset.name)
-            for suffix in ("png", "svg"):
-                save_figure(figure, out_dir / PICTURES / f"{dataset.file_name}_{picture}.{suffix}")
+    names = [name for name in ALL_METRICS if name in runs[0] and name != "n_spixels"]
+    for picture, metrics in {"curves": shown, **{name: [ALL_METRICS[name]] for name in names}}.items():
+        panels = {_title_of(metric): _list_curves(runs, metric.name) for metric in metrics}
+        _save_curves(panels, out_dir, dataset, picture)
+
+
+def write_published(
+    out_dir: Path,
+    dataset: EvaluationSet,
+    rows: Sequence[Row],
+    evaluated: str,
+    titles: Mapping[str, str],
+    shown: Sequence[Metric],
+) -> None:
+    """Plot the published networks and the models over the count, as `<file_name>_published`.
+
+    `rows` are the means and the differences at the same counts. The models are drawn at the counts of the
+    first network. A further panel shows how many fewer errors the `evaluated` model makes than each network.
+    """
+    networks = {
+        each.name: each.network for each in dataset.label_folders if isinstance(each, PublishedScores)
+    }
+    if not networks:
+        return
+    means, leads, first = [], [], next(iter(networks.values()))
+    for folder, network in networks.items():
+        theirs = next(row for row in rows if row["method"] == folder)
+        means.append(theirs | {"method": network})
+        for row in rows:
+            model, _, at = row["method"].partition("@")
+            if at == folder and network == first:
+                means.append(row | {"method": titles.get(model, model)})
+            elif row["method"] == f"{evaluated} - {folder}" and FEWER_ERRORS in row:
+                point = {"n_spixels": theirs["n_spixels"], FEWER_ERRORS: 100 * row[FEWER_ERRORS]}
+                leads.append(row | point | {"method": network})
+    panels = {_title_of(metric): _list_curves(means, metric.name) for metric in shown[:2]}
+    if leads:
+        panels[f"Fewer errors of {titles.get(evaluated, evaluated)} (%)"] = _list_curves(leads, FEWER_ERRORS)
+    _save_curves(panels, out_dir, dataset, "published")
+
+
+def _list_curves(runs: Sequence[Row], column: str) -> dict[str, Curve]:
+    """Return a curve over the measured number of superpixels for each method and position scale."""
+    groups, curves = group(runs, CURVE), {}
+    is_sweep = len({method for method, _ in groups}) < len(groups)
+    for (method, pos_scale), curve_runs in groups.items():
+        line = f"{method}, pos_scale {pos_scale:g}" if is_sweep and pos_scale is not None else method
+        points = sorted(curve_runs, key=lambda run: run["n_spixels"])
+        columns = [each for each in ("n_spixels", column, deviation_column(column)) if each in points[0]]
+        curves[line] = tuple([point[each] for point in points] for each in columns)
+    return curves
+
+
+def _title_of(metric: Metric) -> str:
+    return metric.title + {True: " ↑", False: " ↓", None: ""}[metric.higher_is_better]
+
+
+def _save_curves(panels: Mapping[str, Any], out_dir: Path, dataset: EvaluationSet, name: str) -> None:
+    if panels:
+        figure = plot_curves(panels, x_label="measured superpixels", title=dataset.name)
+        for suffix in ("png", "svg"):
+            save_figure(figure, out_dir / PICTURES / f"{dataset.file_name}_{name}.{suffix}")
 
 
 def write_comparison(path: Path, dataset: Any, methods: Mapping[str, Method], n_spixels: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lib.evaluation.methods import N_TRIES, Run, run_key
-from lib.evaluation.record import CONTENTS, PICTURES, PROJECT, RECORD, read_record
+from lib.evaluation.record import CODE, CONTENTS, PICTURES, PROJECT, RECORD, read_record
 from lib.evaluation.results_folder import JOURNAL, has_results, remove_if_empty, remove_results
 from lib.evaluation.scoring import Entry
 from lib.evaluation.tables import to_json, write_text
@@ -20,10 +20,8 @@ from lib.runtime.ranks import is_first_rank
 logger = logging.getLogger(__name__)
 
 # These options change the scores, but appear nowhere else in the record.
-_SCORED_OPTIONS = (
-    *("ignore_label", "background", "value_range", "bands"),
-    *("extra_bands", "extra_missing", "frame_gap", "no_boundary_map"),
-)
+READING_OPTIONS = "ignore_label", "background", "value_range", "bands"  # of the images and the ground truth
+_SCORED_OPTIONS = *READING_OPTIONS, "extra_bands", "extra_missing", "frame_gap", "no_boundary_map"
 _ABSENT_OPTIONS = {"options.frame_gap": "1"}  # Not every script has this option.
 
 
@@ -75,11 +73,16 @@ class Journal:
         scores |= {tuple(each["run"]): each for each in entry["scores"]}
 
 
+def name_part(dataset: str, label_folder: str) -> str:
+    """Return the name under which a journal stores the scores at the counts of a label folder."""
+    return f"{dataset}, {label_folder}"
+
+
 def open_journal(out_dir: Path, record: Mapping[str, Any], *, resume: bool, overwrite: bool) -> Journal:
     """Prepare a results folder for the evaluation that a record describes, and return its journal.
 
-    With `resume`, the journal has the earlier scores. If another version of this project computed them, they
-    stay untouched, and the journal belongs to a subfolder. `replace_results` moves its files up at the end.
+    With `resume`, the journal has the earlier scores. If other code computed them, they stay untouched,
+    and the journal belongs to a subfolder. `replace_results` moves its files up at the end.
 
     Raises `InputError` if the folder holds results, but neither `resume` nor `overwrite` is set. It is also
     raised if the results to resume are damaged, or are not a part of this evaluation.
@@ -90,9 +93,11 @@ def open_journal(out_dir: Path, record: Mapping[str, Any], *, resume: bool, over
         if resume:
             earlier = read_record(out_dir)
             _check_extension(record, earlier, out_dir)
-            if _has_same_version(record["versions"], earlier.get("versions", {}), out_dir):
-                return Journal(out_dir, record, _read_entries(out_dir / JOURNAL))
-            return open_journal(unfinished, record, resume=True, overwrite=False)
+            _warn_of_other_versions(record["versions"], earlier.get("versions", {}), out_dir)
+            if _has_same_code(record, earlier):
+                return Journal(out_dir, record, _repair_journal(out_dir / JOURNAL))
+            is_current = _has_same_code(record, read_record(unfinished))
+            return open_journal(unfinished, record, resume=is_current, overwrite=not is_current)
         if not overwrite:
             text = f"{out_dir} already contains results: `resume` continues them, `overwrite` replaces them"
             raise InputError(text, parameter="out_dir")
@@ -107,17 +112,23 @@ def _write_record(out_dir: Path, record: Mapping[str, Any]) -> None:
     write_text(out_dir / RECORD, json.dumps(record, indent=2) + "\n")
 
 
-def _read_entries(path: Path) -> list[Entry]:
-    """Read a journal, and remove a last line that a crash has truncated."""
+def read_entries(path: Path) -> list[Entry] | None:
+    """Read a journal, without a last line that a crash has truncated. Return None if it is damaged."""
     text = path.read_text(encoding="utf-8", errors="replace") if path.exists() else ""
-    *lines, truncated = text.split("\n")
     with suppress(ValueError):
-        entries = [json.loads(line) for line in lines]
+        entries = [json.loads(line) for line in text.split("\n")[:-1]]
         if all(map(_is_entry, entries)):
-            if truncated:
-                write_text(path, text.removesuffix(truncated))
             return entries
-    raise InputError(f"must be set to start again: {path} is damaged", parameter="overwrite")
+    return None
+
+
+def _repair_journal(path: Path) -> list[Entry]:
+    """Return the entries of a journal, and remove any truncated line from its file."""
+    if (entries := read_entries(path)) is None:
+        raise InputError(f"must be set to start again: {path} is damaged", parameter="overwrite")
+    if path.exists() and not path.read_bytes().endswith(b"\n"):
+        write_text(path, "".join(to_json(entry) + "\n" for entry in entries))
+    return entries
 
 
 def _is_entry(entry: Any) -> bool:
@@ -139,17 +150,21 @@ def _is_scored_run(scores: Any) -> bool:
     return False
 
 
-def _has_same_version(ours: Mapping[str, str], theirs: Mapping[str, str], out_dir: Path) -> bool:
-    """Return True if this version of the project computed the earlier scores, and warn of other versions."""
+def _has_same_code(record: Mapping[str, Any], earlier: Mapping[str, Any]) -> bool:
+    return all(earlier.get("versions", {}).get(name) == record["versions"][name] for name in (PROJECT, CODE))
+
+
+def _warn_of_other_versions(ours: Mapping[str, str], theirs: Mapping[str, str], out_dir: Path) -> None:
     if theirs.get(PROJECT) != ours[PROJECT]:
         text = "%s has scores of version %s, whose superpixels may differ, so version %s computes them again"
         logger.warning(text, out_dir, theirs.get(PROJECT, "unknown"), ours[PROJECT])
-        return False
-    for name, version in ours.items():
-        if theirs.get(name) != version:
+    elif theirs.get(CODE) != ours[CODE]:
+        text = "the code has changed since %s was evaluated, so its scores are computed again"
+        logger.warning(text, out_dir)
+    else:
+        for name in (name for name in ours if theirs.get(name) != ours[name]):
             text = "%s: versions.%s changed from %s to %s; the last digits of the results may differ"
-            logger.warning(text, out_dir, name, theirs.get(name), version)
-    return True
+            logger.warning(text, out_dir, name, theirs.get(name), ours[name])
 
 
 def _check_extension(record: Mapping[str, Any], earlier: Mapping[str, Any], out_dir: Path) -> None:
@@ -173,9 +188,8 @@ def _check_extension(record: Mapping[str, Any], earlier: Mapping[str, Any], out_
             key: each for key, each in data.get("label_folders", {}).items() if key in known
         }
     settings, earlier_settings = (_ABSENT_OPTIONS | _list_settings(each) for each in (ours, earlier))
-    # Another version may record fewer settings, and none of its scores is kept.
-    is_kept = earlier.get("versions", {}).get(PROJECT) == ours["versions"][PROJECT]
-    for name in settings | earlier_settings if is_kept else earlier_settings:
+    # Other code may record fewer settings, and none of its scores is kept.
+    for name in settings | earlier_settings if _has_same_code(ours, earlier) else earlier_settings:
         if settings.get(name) != earlier_settings.get(name):
             change = _describe_change(name, earlier_settings.get(name, "unset"), settings.get(name, "unset"))
             message = f"{out_dir} contains another run: {change}; choose another folder, or set `overwrite`"

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from matplotlib import colormaps
@@ -14,7 +15,7 @@ from scipy.ndimage import find_objects
 
 from lib.checkpoints.weights import file_sha256
 from lib.datasets.base import FileDataset, SegmentedImage, printable_name
-from lib.evaluation.methods import Method, NetworkMethod, Run, Setting
+from lib.evaluation.methods import Run, Setting, is_stored
 from lib.files.ground_truth.label_maps import read_label_map
 from lib.files.images import find_orientation, lay_over, read_upright
 from lib.files.pairing.kinds import IMAGE_WORDS
@@ -97,14 +98,13 @@ class LabelFolder:
     def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
         return [self.read(image)] * len(settings)
 
-    def list_runs(self, methods: Sequence[Method]) -> list[Run]:
-        """List the run of these labels, followed by a run at the same counts for each model in `methods`."""
-        runs: list[Run] = [(self, Setting(None))]
-        for method in methods:
-            if isinstance(method, NetworkMethod):
-                matched = _AtSameCount(method, self)
-                runs += [(matched, Setting(None, pos_scale)) for pos_scale in method.pos_scales]
-        return runs
+
+def list_runs_at_counts(folder: Any, models: Sequence[Any]) -> list[Run]:
+    """List the run of a label folder or a published network, and one at the same counts for each model."""
+    runs: list[Run] = [(folder, Setting(None))]
+    for model in models:
+        runs += [(_AtSameCount(model, folder), Setting(None, scale)) for scale in model.pos_scales]
+    return runs
 
 
 class _AtSameCount:
@@ -112,14 +112,17 @@ class _AtSameCount:
 
     is_thread_safe = True
 
-    def __init__(self, model: NetworkMethod, folder: LabelFolder) -> None:
-        self.name = f"{model.name}@{folder.name}"
+    def __init__(self, model: Any, folder: Any) -> None:
+        self.name, self.is_stored = f"{model.name}@{folder.name}", is_stored(model)
         self.pos_scales, self.description = model.pos_scales, model.description
         self._model, self._folder = model, folder
 
     def segment(self, image: SegmentedImage, settings: Sequence[Setting]) -> list[np.ndarray]:
         n_spixels = self._folder.counts[image.name]
         return self._model.segment(image, [Setting(n_spixels, pos_scale) for _, pos_scale in settings])
+
+    def read_scores(self, part: str, setting: Setting) -> list[dict[str, Any]]:
+        return self._model.read_scores(part, setting)
 
 
 def _find_label_files(folder: Path, dataset: FileDataset) -> dict[Path, Path]:

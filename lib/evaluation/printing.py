@@ -11,7 +11,15 @@ from itertools import compress, product
 import numpy as np
 
 from lib.evaluation.comparisons import sign_of
-from lib.evaluation.tables import Row, error_column, group, markdown_table, rename, side_by_side
+from lib.evaluation.tables import (
+    Row,
+    error_column,
+    group,
+    markdown_table,
+    rename,
+    side_by_side,
+    without_errors,
+)
 from lib.metrics.definitions import ALL_METRICS, REPORTED_METRICS, Metric
 
 OBJECT_IOU = "mean_iou_foreground"
@@ -27,7 +35,7 @@ MAIN_METRICS = (
     "explained_variation",
 )
 _N_COMPARED_METRICS = 4  # of these in a table of differences, where each takes four columns
-_N_PAPER_METRICS = 4  # With the method, its seeds and its numbers of superpixels, a table has eight columns.
+_N_PAPER_METRICS = 4  # of these in the first table of summary.md, besides the fraction of tiny superpixels
 
 
 def choose_shown(metrics: Sequence[str], iou: str) -> tuple[list[Metric], list[Metric]]:
@@ -39,20 +47,23 @@ def choose_shown(metrics: Sequence[str], iou: str) -> tuple[list[Metric], list[M
 
 
 def printed_table(
-    rows: Sequence[Row], shown: Sequence[Metric], titles: Mapping[str, str], **style: bool
+    rows: Sequence[Row], shown: Sequence[Metric], titles: Mapping[str, str], *, with_images: bool = False
 ) -> str:
     """Return a `markdown_table`, which shows the position scale only if a method has several."""
     has_one_scale = len(group(rows, ("method", "requested"))) == len(rows)
     hidden = {"pos_scale": None} if has_one_scale else {}
     ordered = side_by_side([{**row, **hidden} for row in rows], {})
-    return markdown_table(rename(ordered, titles), shown, **style)
+    return markdown_table(rename(ordered, titles), shown, with_images=with_images)
 
 
 def paper_table(means: Sequence[Row], shown: Sequence[Metric], titles: Mapping[str, str]) -> str:
-    """Return a table of at most eight columns, with the best value at each requested number in bold."""
+    """Return a table of a few means, with the best value at each requested number in bold."""
     has_scales = len(group(means, ("method", "requested"))) < len(means)  # They take a column.
-    shown = shown[: _N_PAPER_METRICS - has_scales]
-    rows: list[Row] = [row | {"seconds": None, "best": []} for row in means]
+    tiny, shown = ALL_METRICS["tiny_fraction"], list(shown[: _N_PAPER_METRICS - has_scales])
+    ious = [idx for idx, metric in enumerate(shown) if metric.name in ("mean_iou", OBJECT_IOU)]
+    if ious and tiny not in shown and tiny.name in means[0]:  # Thin fragments along an object raise its IoU.
+        shown.insert(ious[-1] + 1, tiny)
+    rows: list[Row] = [without_errors(row) | {"seconds": None, "best": []} for row in means]
     for rivals, metric in product(group(rows, ["requested"]).values(), shown):
         if len(rivals) > 1 and metric.higher_is_better is not None:
             values = sign_of(metric) * np.round([row[metric.name] for row in rivals], 4)  # as printed

@@ -15,8 +15,8 @@ from lib.runtime.defaults import LABEL_SHEET
 
 logger = logging.getLogger(__name__)
 
-JOURNAL = "scores.jsonl"
-_TABLES = "scores.csv", "seconds.csv", "results.json", "summary.md", "summary.csv"
+JOURNAL, RESULTS = "scores.jsonl", "results.json"
+_TABLES = "scores.csv", "seconds.csv", RESULTS, "summary.md", "summary.csv"
 _COMPARISONS, _CURVE_MEANS = "comparisons.csv", "curve_means.csv"
 
 
@@ -90,6 +90,8 @@ def _list_results(record: Mapping[str, Any]) -> list[str]:
         plots = "curves", *record.get("metrics", ())
         figures += [f"{plot}.{suffix}" for plot in plots for suffix in ("png", "svg")]
     for data in record.get("data", {}).values():
-        own = (f"{data.get('pictures')}_{figure}" for figure in figures)
+        has_networks = any("network" in each for each in data.get("label_folders", {}).values())
+        of_networks = ["published.png", "published.svg"] if has_networks else []
+        own = (f"{data.get('pictures')}_{figure}" for figure in figures + of_networks)
         names += [f"{PICTURES}/{name}" for name in own if Path(name).name == name]
     return [*dict.fromkeys(names), JOURNAL, RECORD]

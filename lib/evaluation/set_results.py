@@ -7,7 +7,7 @@ from lib.evaluation.comparisons import Comparison, RunScores, collect_runs, comp
 from lib.evaluation.methods import Method, name_models
 from lib.evaluation.record import EvaluationSet
 from lib.evaluation.seeds import average_seeds, number_seeds
-from lib.evaluation.tables import Row, summarize, summarize_videos
+from lib.evaluation.tables import FEWER_ERRORS, Row, summarize, summarize_videos
 
 
 class SetResults(NamedTuple):
@@ -45,6 +45,9 @@ def summarize_set(
     of_videos = name_models(average_seeds(summarize_videos(rows)), methods)
     of_seeds = [row for row in number_seeds(name_models(summarize(rows), methods)) if "seed" in row]
     folder_differences = [pair.to_row() for pair in with_folders]
+    for row, pair in zip(folder_differences, with_folders, strict=True):
+        if their_errors := 1 - pair.theirs.means.get("asa", 1):
+            row[FEWER_ERRORS] = row["asa"] / their_errors
     return SetResults(
         set=evaluation_set,
         rows=[row for own in (*folder_rows, rows) for row in own],

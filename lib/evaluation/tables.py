@@ -35,10 +35,12 @@ _SAME_SPAN = 0.9  # If all curves share this fraction of their counts, their own
 SIGNIFICANCE_LEVEL = 0.05  # A difference is significant if its two-sided p-value is lower.
 DIFFERENCE_TITLE = "Paired differences"
 SAME_COUNT_TITLE = "At the same number of superpixels in each image"
+FEWER_ERRORS = "fewer_errors"  # the fraction of the other method's mislabeled pixels that a difference saves
 
 _TEXT_COLUMNS = ("video", "method", "model", "weights")  # These columns are aligned to the left.
 _BETTER = "better"  # the title of an `improved_column`
 _FORMATS = {"pos_scale": "g", "from": ".1f", "to": ".1f", "n_spixels": ".1f", "n_labels": ".1f"}
+_FORMATS[FEWER_ERRORS] = ".1%"
 
 
 def error_column(metric: str) -> str:
@@ -146,12 +148,14 @@ def summarize(rows: Sequence[Row], seconds: Sequence[float] = (), groups: Sequen
     runs = list(group(rows, RUN).values())
     summaries = [_summarize_run(run_rows, video="") for run_rows in runs]
     for summary, median, run_rows in zip(summaries, seconds, runs, strict=False):
-        summary["seconds"] = median
-        samples = number_samples(run_rows, groups)
-        for name in WITH_ERRORS:
-            if name in summary:
-                summary[error_column(name)] = standard_error(list_scores(run_rows, name), samples)
+        summary |= {"seconds": median, **measure_errors(run_rows, number_samples(run_rows, groups))}
     return summaries
+
+
+def measure_errors(rows: Sequence[Row], samples: np.ndarray) -> Row:
+    """Return the standard errors of the means of a run, given the sample of each of its rows."""
+    names = [name for name in WITH_ERRORS if name in rows[0]]
+    return {error_column(name): standard_error(list_scores(rows, name), samples) for name in names}
 
 
 def summarize_videos(rows: Sequence[Row]) -> list[Row]:
@@ -229,25 +233,22 @@ def rename(rows: Iterable[Row], names: Mapping[str, str]) -> list[Row]:
     return renamed
 
 
-def markdown_table(
-    rows: Sequence[Row], metrics: Collection[Metric], *, with_images: bool = False, is_signed: bool = False
-) -> str:
+def markdown_table(rows: Sequence[Row], metrics: Collection[Metric], *, with_images: bool = False) -> str:
     """Return a Markdown table of runs, curves or differences, without empty columns.
 
     A metric is followed by its standard error, the samples that improve and its p-value, if the rows have
-    these. Means lose their errors if they have "seeds", or if an entry "best" names metrics to print in bold.
-    `with_images` adds the number of images, and `is_signed` shows the sign of each metric.
+    these. An entry "best" names metrics to print in bold. `with_images` adds the number of images.
     """
-    if any("seeds" in row or "best" in row for row in rows):
-        rows = [row if "samples" in row else without_errors(row) for row in rows]
     titles = {name: name for name in (*_TEXT_COLUMNS, "seeds", "pos_scale", "from", "to", "requested")}
     if with_images:
         titles["images"] = "images"
     titles["n_spixels"] = "measured"
-    signed = {"n_spixels", *(metric.name for metric in metrics)} if is_signed else set()
+    signed = {"n_spixels", *(metric.name for metric in metrics)}  # in a difference
     for metric in metrics:
         titles |= {metric.name: metric.symbol, error_column(metric.name): "±"}
         titles |= {improved_column(metric.name): _BETTER, f"{metric.name}_p": "p"}
+        if metric.name == "asa":
+            titles[FEWER_ERRORS] = "fewer errors"
     titles["seconds"] = "s/image"
     columns = []
     for name, title in titles.items():
@@ -268,7 +269,8 @@ def _format_cell(row: Row, name: str, title: str, *, is_signed: bool) -> str:
         return ""
     if title == "p":
         return "<0.001" if value < 0.001 else f"{value:.3f}"
-    style = "+" * is_signed + _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
+    sign = "+" if is_signed and "samples" in row else ""
+    style = sign + _FORMATS.get(name, ".4f") if isinstance(value, float) else ""
     cell = f"{value}/{row['samples']}" if title == _BETTER else format(value, style)
     if name != "n_spixels" and not is_empty(deviation):
         cell += f" ± {deviation:{style}}"
@@ -278,7 +280,9 @@ def _format_cell(row: Row, name: str, title: str, *, is_signed: bool) -> str:
 def _explain_errors(rows: Sequence[Row]) -> Iterator[str]:
     """Yield the lines below a table that say what its errors cover."""
     if any("seeds" in row for row in rows):
-        yield "A mean is followed by its standard deviation over the seeds."
+        yield "After a mean, ± gives its standard deviation over the seeds."
+    if any("samples" not in row and row.get(error_column(name)) for row in rows for name in WITH_ERRORS):
+        yield "The column ± is the standard error over the images, or over the videos."
     if any("samples" in row for row in rows):
         yield f"The column ± is the standard error. A difference is significant if p < {SIGNIFICANCE_LEVEL}."
     if single := dict.fromkeys(name for row in rows for name in row.get("one_seed", ())):
@@ -296,13 +300,14 @@ def write_tables(
     rows: list[Row],
     summaries: list[Row],
     weights: Mapping[str, str],
+    titles: Mapping[str, str],
     comparisons: Sequence[Row],
-    main_tables: Mapping[str, str],
+    main_tables: Mapping[str, Mapping[str, str]],
 ) -> None:
     """Write the scores, times and summaries as CSV, tables in Markdown, and the summaries as JSON.
 
     `comparisons` are the paired differences, and the means of the runs at the counts of label folders. The
-    page of each dataset starts with its entry of `main_tables`.
+    page of each dataset starts with its `main_tables`, and names all methods by their `titles`.
     """
     metrics = [ALL_METRICS[name] for name in ALL_METRICS if name in record["metrics"] and name != "n_spixels"]
     pair_metrics = {metric.name: metric for metric in metrics if metric.name in PAIR_METRICS}
@@ -325,14 +330,10 @@ def write_tables(
             "Means over each curve's own part of {} to {}".format(*COUNT_RANGE): [] if is_alike else own,
             "Videos": videos if len(group(videos, ["video"])) > 1 else [],
         }
-        tables = {"Means": main_tables[dataset]}
+        tables = dict(main_tables[dataset])
         for title, part in parts.items():
-            tables[title] = markdown_table(part, pair_metrics.values() if part is worst else metrics)
-        compared = [row for row in comparisons if row["dataset"] == dataset]
-        differences = side_by_side([row for row in compared if row["requested"]], {})
-        tables[DIFFERENCE_TITLE] = markdown_table(differences, metrics, is_signed=True)
-        of_folders = [row for row in compared if row["requested"] is None]
-        tables[SAME_COUNT_TITLE] = markdown_table(of_folders, metrics, with_images=True)
+            shown = pair_metrics.values() if part is worst else metrics
+            tables[title] = markdown_table(rename(part, titles), shown)
         pages[dataset] = f"{dataset_rows[0]['images']} images, {dataset_rows[0]['pairs']} pairs", tables
     seconds = [{name: row[name] for name in ("dataset", *RUN, "seconds")} for row in means]
     write_csv(out_dir / "scores.csv", rows)

@@ -77,7 +77,7 @@ def test_paired_errors_over_images_are_those_of_scipy(argv, caplog):
         assert "size_spread_improved" not in row
     asa, error = (float(differences[0][name]) for name in ("asa", "asa_error"))
     assert re.search(rf"base.pth - grid .* {re.escape(f'{asa:+.4f} | {error:.4f} |')} +4/4", caplog.text)
-    assert "base - grid" in Path("o/summary.md").read_text()
+    assert "base.pth - grid" in Path("o/summary.md").read_text()
 
 
 @pytest.mark.parametrize("lengths", [20 * [10], range(2, 100, 5), [60] + 19 * [3], [100, 100] + 18 * [3]])

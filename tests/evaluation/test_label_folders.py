@@ -82,7 +82,7 @@ def test_results_are_written_and_resumed(argv, capsys):
     with open("results/comparisons.csv") as file:
         has_error = {row["method"]: bool(row["asa_error"]) for row in csv.DictReader(file)}
     assert (has_error["base - a"], has_error["base - other"]) == (True, False)
-    assert "base - other" in Path("results/summary.md").read_text()
+    assert "base.pth - other" in Path("results/summary.md").read_text()
     write_stripes("a", {"101": 8})
     assert "contains another run" in fails_with(eval_base_model.main, [*argv, "--resume"], capsys)
 

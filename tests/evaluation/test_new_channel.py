@@ -56,7 +56,7 @@ def test_composites_of_different_channels_are_told_how_to_compare(n_channels, na
         save_checkpoint({"weights": composite.model.state_dict(), **settings}, Path(f"{channel}.pth"))
     argv = ["--data_root=scenes/test/photos", "--extra=scenes/test/depth", "--comp_model_weights=depth.pth"]
     error = fails_with(eval_optflow_composite_model.main, [*argv, f"--compare={name}.pth"], capsys)
-    assert re.search(rf"\({name}\).* different channels .* --save_labels .* --compare NAME=LABELS", error)
+    assert re.search(rf"\({name}\).* different channels .* --out_dir FOLDER.* --compare NAME=FOLDER", error)
     assert "--n_extra_channels" not in error
 
 

@@ -1,6 +1,7 @@
 """Checkpoints with the same name are seeds of one method, and the error of a difference includes them."""
 
 import csv
+import json
 import re
 from collections import Counter
 from pathlib import Path
@@ -115,7 +116,13 @@ def test_seeds_share_a_row_and_a_curve(argv, caplog, monkeypatch):
     cell = f"{np.mean(values):.4f} ± {np.std(values, ddof=1):.4f}"
     table = read_table("o/summary.md", "Means")
     assert [row["method"] for row in table] == 2 * ["ours", "other", "grid"]
-    assert (table[0]["CO"], len(table[0])) == (cell, 8)
+    assert table[0]["CO"] == cell
+    assert list(table[0])[4:] == ["ASA", "BR", "CO", "mIoU", "tiny"]
+    assert "EV" not in read_table("o/summary.md", "Paired differences")[0]
+    scores = [row for row in read_rows("o/scores.csv") if (row["method"], row["requested"]) == ("ours", "6")]
+    error = stats.sem(np.reshape([float(row["asa"]) for row in scores], (2, -1)).mean(axis=1))
+    assert json.loads(Path("o/results.json").read_text())["summaries"][0]["asa_error"] == pytest.approx(error)
+    assert read_table("o/summary.md", "All metrics")[0]["±"]
     assert [row["CO"].startswith("**") for row in table] == 2 * [False, False, True]
     for text in (caplog.text, Path("o/summary.md").read_text("utf-8")):
         assert cell in text
@@ -123,6 +130,13 @@ def test_seeds_share_a_row_and_a_curve(argv, caplog, monkeypatch):
     (lines,) = (lines for title, lines in curves.items() if title.lower().startswith("compactness"))
     assert list(lines) == ["ours", "other", "grid"]
     assert lines["ours"][2][0] == pytest.approx(np.std(values, ddof=1))
+
+
+def test_a_model_has_one_name_in_the_summary(argv):
+    eval_base_model.main([*argv, "--base_model_weights=a.pth", "--compare=grid", "--out_dir=o"])
+    names = re.findall(r"^\| (\w[^|]*?) +\|", Path("o/summary.md").read_text("utf-8"), re.MULTILINE)
+    assert set(names) == {"method", "a.pth", "grid", "a.pth - grid"}
+    assert [row["method"] for row in read_rows("o/summary.csv")] == ["base", "grid"]
 
 
 def test_the_main_table_of_a_sweep_has_eight_columns(argv):

@@ -59,7 +59,7 @@ def test_result_files_name_the_checkpoint(base_argv, base_weights, tmp_path):
         assert {row["method"]: row["model"] for row in csv.DictReader(file)} == expected
     summaries = json.loads((tmp_path / "results.json").read_text())["summaries"]
     assert {row["method"]: row["model"] or "" for row in summaries} == expected
-    assert len(re.findall(r"^\| base +\| fast ", (tmp_path / "summary.md").read_text(), re.M)) == 2
+    assert not re.search(r"^\| base ", (tmp_path / "summary.md").read_text(), re.MULTILINE)
 
 
 def test_csv_files_keep_their_columns_without_a_pretrained_model(base_argv, base_weights, tmp_path):
