@@ -10,7 +10,8 @@ import numpy as np
 from PIL import Image, UnidentifiedImageError
 
 from lib.datasets.base import FileDataset, check_image
-from lib.files.ground_truth.label_maps import border_of
+from lib.files.ground_truth.label_maps import LabelMapFile, border_of
+from lib.files.ground_truth.meaning import Label
 from lib.files.images import lay_over, read_upright
 from lib.runtime.defaults import VOID
 from lib.runtime.errors import InputError
@@ -23,7 +24,7 @@ _MIN_VIDEO_MASKS = 3  # A video with fewer masks is not checked alone, because t
 Background = Sequence[int]
 
 
-def find_background(labels: np.ndarray, background: Background, mask: Path, image: Path) -> int | None:
+def find_background(labels: np.ndarray, background: Background, mask: Label, image: Path) -> int | None:
     """Return the label that a stated background has in the labels (H, W) of a mask, or None if it is absent.
 
     In a color mask, a single value stands for a gray.
@@ -83,21 +84,24 @@ def _find_other_background(dataset: Any, indices: Sequence[int]) -> tuple[int, B
 
 def _read_border(dataset: Any, idx: int) -> Background:
     """Return the label or the color that dominates the border of one mask."""
-    if not isinstance(dataset, FileDataset):
+    if not hasattr(dataset, "labels"):  # Only a `FolderDataset` may have color masks.
         return (find_border_label(check_image(dataset[idx]).annotations[0]),)
-    image, masks = dataset.image_files[idx], dataset.label_files[idx]
-    labels = dataset.read(image, masks).annotations[0]  # Indexing would estimate the flow.
+    image = dataset.image_files[idx]
+    labels = dataset.read(image, dataset.label_files[idx]).annotations[0]  # Indexing would estimate the flow.
     label = find_border_label(labels)
-    if label and (colors := _read_colors(masks[0], image, labels.shape)) is not None:
+    if label and (colors := _read_colors(dataset.labels[image][0], image, labels.shape)) is not None:
         return tuple(np.median(colors[labels == label], axis=0).astype(int).tolist())
     return (label,)
 
 
-def _read_colors(mask: Path, image: Path, shape: Sequence[int]) -> np.ndarray | None:
+def _read_colors(mask: Label, image: Path, shape: Sequence[int]) -> np.ndarray | None:
     """Return the colors (H, W, 3) of the mask of an image at the size of its labels, if it has colors."""
-    with suppress(UnidentifiedImageError), mask.open("rb") as stream, Image.open(stream) as opened:
+    if not isinstance(mask, LabelMapFile):
+        return None
+    with suppress(UnidentifiedImageError), Image.open(mask.file) as opened:
         if opened.mode in ("RGB", "RGBA"):
-            colors = Image.fromarray(lay_over(image, read_upright(mask, opened, "RGB"), mask))
+            pixels = read_upright(mask.file, opened, "RGB")
+            colors = Image.fromarray(lay_over(image, pixels, mask.file, is_as_stored=mask.is_as_stored))
             return np.asarray(colors.resize((shape[1], shape[0]), Image.Resampling.NEAREST))
     return None
 

@@ -17,7 +17,7 @@ from lib.checkpoints.weights import file_sha256
 from lib.datasets.base import FileDataset, SegmentedImage, printable_name
 from lib.evaluation.methods import Run, Setting, is_stored
 from lib.files.ground_truth.label_maps import read_label_map
-from lib.files.images import find_orientation, lay_over, read_upright
+from lib.files.images import are_as_stored, lay_over, read_upright
 from lib.files.pairing.kinds import IMAGE_WORDS
 from lib.files.pairing.listing import list_below
 from lib.files.reading import named_errors
@@ -62,8 +62,7 @@ class LabelFolder:
     def __init__(self, name: str, folder: Path, dataset: FileDataset) -> None:
         self.name = name
         found = _find_label_files(folder, dataset)
-        if kind := find_orientation(found, lambda image: read_label_map(found[image], is_named=True)):
-            found = {image: kind(file) for image, file in found.items()}
+        self._is_as_stored = are_as_stored(found, lambda image: read_label_map(found[image], is_named=True))
         self.dataset = dataset.subset(
             [idx for idx, image in enumerate(dataset.image_files) if image in found]
         )
@@ -89,7 +88,8 @@ class LabelFolder:
         if file.suffix.lower() == ".csv":
             labels = _read_csv(file)
         else:
-            labels = np.ma.getdata(lay_over(image_file, read_label_map(file, shape), file))
+            labels = lay_over(image_file, read_label_map(file, shape), file, is_as_stored=self._is_as_stored)
+            labels = np.ma.getdata(labels)
         if labels.shape != shape:
             text = f"has labels for {size_text(labels.shape)} pixels, but the image has {size_text(shape)}"
             raise InputError(f"{file} {text}")

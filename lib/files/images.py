@@ -27,6 +27,7 @@ from lib.runtime.notices import log_once
 
 logger = logging.getLogger(__name__)
 
+_MIN_FIT_TO_TURN = 0.2  # Coarse outlines reach a lower `measure_fit` by chance when they are turned.
 _HARMLESS_PIXELS = 2**25  # These are decoded within 1 GB.
 # Even a blank image in these formats has fewer pixels per byte.
 _PLAIN_SUFFIXES, _MAX_PIXELS_PER_BYTE = (".png", ".jpg", ".jpeg", ".gif", ".bmp"), 10_000
@@ -37,14 +38,6 @@ _OTHER_TIFF_SUFFIXES = (
     *(".3fr", ".arw", ".cr2", ".dcr", ".dng", ".erf", ".fff", ".gpr", ".iiq", ".k25", ".kdc", ".mef", ".mos"),
     *(".nef", ".nrw", ".orf", ".pef", ".raw", ".rw2", ".rwl", ".sr2", ".srf", ".srw", ".msk", ".ovr"),
 )
-
-
-class AsStored(Path):
-    """A file whose source of masks or channels ignores the EXIF orientation of the images."""
-
-
-class AsShown(Path):
-    """A file whose source of masks or channels follows the EXIF orientation of the images."""
 
 
 class ImageReader(NamedTuple):
@@ -100,23 +93,24 @@ def read_image(path: Path) -> np.ndarray:
     return show_image(image)
 
 
-def read_mask(path: Path, window: Region | None = None, *, image: Path | None = None) -> np.ndarray:
+def read_mask(
+    path: Path, window: Region | None = None, *, shape: tuple[int, int] | None = None
+) -> np.ndarray:
     """Read an image as a mask, (H, W) bool: True where a pixel is neither black, transparent nor NaN.
 
     Pixels of less than half the largest opacity count as transparent. Formats such as JPEG do not keep black:
     there, pixels of less than half the brightness count as black, unless all are so dark. Pixels without data
-    in a TIFF file are outside. The mask is laid over its `image`, see `lay_over`.
+    in a TIFF file are outside. `shape` is that of the image of the mask; see `check_header`.
     """
     with named_errors(path, "mask"):
-        if image is not None and image.is_file():
-            check_header(path, read_image_shape(image))
+        if shape is not None:
+            check_header(path, shape)
         colors, opacity, picture = _read_marks(path, window)
         is_inside = colors != 0
         if picture.is_lossy:
             is_bright = colors > (picture.white or top_of(colors)) // 2
             is_inside = is_bright if is_bright.any() else is_inside
-        is_inside = is_inside.any(axis=2) & (opacity > 0.5)
-    return is_inside if image is None else lay_over(image, is_inside, path)
+        return is_inside.any(axis=2) & (opacity > 0.5)
 
 
 def read_brightness(path: Path, shape: tuple[int, int] | None = None) -> np.ndarray:
@@ -143,10 +137,10 @@ def read_image_shape(path: Path) -> tuple[int, int]:
     return (width, height) if orientation in (5, 6, 7, 8) else (height, width)
 
 
-def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
+def lay_over(image: Path, pixels: np.ndarray, file: Path, *, is_as_stored: bool | None) -> np.ndarray:
     """Turn the map (H, W, ...) of a `file` with its image, if the map ignores the EXIF orientation.
 
-    Phones write such depth and masks. If neither the size of the map nor its source shows it, the edges do.
+    Phones write such depth and masks. If its size does not show it, and `is_as_stored` is None, its edges do.
     Raises `InputError` if they are unclear, or if the georeferences of the two files differ.
     """
     check_same_grid(image, file)
@@ -156,31 +150,34 @@ def lay_over(image: Path, pixels: np.ndarray, file: Path) -> np.ndarray:
     if orientation not in range(2, 9) or (is_image(file) and read_header(file)[1] == orientation):
         return pixels
     turned = turn(pixels, orientation)
-    kind = type(file) if isinstance(file, AsStored | AsShown) else find_orientation([image], lambda _: pixels)
-    if kind is None and not np.array_equal(turned, pixels, equal_nan=True):
+    if is_as_stored is None:
+        is_as_stored = are_as_stored([image], lambda _: pixels)
+    if is_as_stored is None and not np.array_equal(turned, pixels, equal_nan=True):
         raise InputError(
             f"{image} has an EXIF orientation, and the edges do not show whether {file} follows it; save the "
             "image without that tag, in the orientation of this file"
         )
-    return turned if kind is AsStored else pixels
+    return turned if is_as_stored else pixels
 
 
-def find_orientation(images: Iterable[Path], read: Callable[[Path], np.ndarray]) -> type[Path] | None:
-    """Return `AsStored` or `AsShown` for the maps (H, W, ...) of one source; None if they do not show it."""
+def are_as_stored(
+    images: Iterable[Path], read: Callable[[Path], np.ndarray], *, with_edges: bool = True
+) -> bool | None:
+    """Return whether the maps (H, W, ...) of a source ignore the EXIF orientation; None if it is unclear."""
     doubtful, fits = [], []
     for image in images:
         with suppress(InputError):  # The error is reported when the image is used.
             (height, width), orientation = read_header(image)
             if orientation in (5, 6, 7, 8) and height != width:
-                return AsStored if _lies_across(read(image), height, width) else AsShown
-            if orientation in range(2, 9):
+                return _lies_across(read(image), height, width)
+            if with_edges and orientation in range(2, 9):
                 doubtful.append((image, orientation))
     for image, orientation in spread_sample(doubtful):
         with suppress(InputError):
             pixels, values = DEFAULT_READER.read_whole(image).pixels, read(image)
             fits.append((measure_fit(pixels, values), measure_fit(pixels, turn(values, orientation))))
-    winners = find_winners(fits)
-    return (AsShown, AsStored)[winners.pop()] if len(winners) == 1 else None
+    winners = find_winners(pair for pair in fits if not pair[0] < pair[1] < _MIN_FIT_TO_TURN)
+    return winners == {1} if len(winners) == 1 else None
 
 
 def _lies_across(pixels: np.ndarray, stored_height: int, stored_width: int) -> bool:

@@ -37,6 +37,7 @@ class StackEntry:
     load: Callable[[], np.ndarray]
     name: str | None = None  # of the array in the file
     position: tuple[int, int] = 0, 1  # the index of the frame, and the number of frames that are read
+    is_as_stored: bool | None = None  # see `lay_over`
 
     def read(self) -> np.ndarray:
         """Read the channels as `read_values` does."""

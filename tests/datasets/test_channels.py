@@ -15,10 +15,10 @@ from lib.datasets.channels import (
     find_frame_channels,
     match_channels,
 )
-from lib.datasets.constraints import find_known_in_frames
+from lib.datasets.constraints import find_known_in_frames, read_inside
 from lib.datasets.folder import FolderDataset
 from lib.datasets.sources import measure_channels
-from lib.files.images import read_mask
+from lib.files.ground_truth.label_maps import LabelMapFile
 from lib.files.pairing.candidates import leave_out_files
 from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
@@ -174,7 +174,9 @@ def test_depth_and_mask_of_a_photo_that_exif_turns(tmp_path):
     extra = ChannelFiles(tmp_path / "a.jpg", [write(tmp_path / "a.npy", VALUES)])
     np.testing.assert_array_equal(extra.read(SHAPE[::-1])[..., 0], np.rot90(VALUES, -1))
     mask = write(tmp_path / "mask.png", np.uint8(VALUES > 2000))
-    np.testing.assert_array_equal(read_mask(mask, image=extra.image), np.rot90(VALUES > 2000, -1))
+    np.testing.assert_array_equal(
+        read_inside([LabelMapFile(mask)], VALUES.shape[::-1], extra.image), np.rot90(VALUES > 2000, -1)
+    )
 
 
 def test_a_frame_without_depth_counts_as_the_mean(photos, tmp_path, caplog):

@@ -2,6 +2,7 @@
 
 import pickle
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -10,8 +11,9 @@ from PIL import ExifTags, Image, ImageOps
 import propagate_masks
 from helpers import write_video
 from lib.datasets.channels import find_channels, find_frame_channels
-from lib.datasets.constraints import find_known, find_known_in_frames, read_inside, read_objects
+from lib.datasets.constraints import find_known, find_known_in_frames, read_focus, read_inside, read_objects
 from lib.datasets.folder import FolderDataset
+from lib.files.images import are_as_stored
 from lib.runtime.errors import InputError
 
 MASK = np.pad(np.ones((6, 9), np.uint8), ((2, 12), (3, 19)))
@@ -133,6 +135,23 @@ def test_the_edges_show_the_orientation_of_a_map(orientation, is_stored):
     np.testing.assert_array_equal(FolderDataset(Path("data"))[0].annotations[0], expected)
     (depth,) = find_channels([image], [str(save("depth.png", 2000 - 900 * np.uint16(mask[::2, ::2])))])
     assert np.mean((depth.read((20, 20))[..., 0] < 1500) == expected) > 0.9
+
+
+@pytest.mark.parametrize("orientation", [2, 3, 4, 6])
+@pytest.mark.parametrize("region", [MASK[:, :20], np.tri(20, dtype=np.uint8)], ids=["on an edge", "anywhere"])
+def test_a_region_matches_the_displayed_image(orientation, region):
+    image, file = save("a.png", film(0)[:, :20], orientation), save("region.png", 255 * region)
+    (mask,), (focus,) = (
+        find_known([image], [str(file)], parameter=each).values() for each in ("mask", "focus")
+    )
+    np.testing.assert_array_equal(read_inside(mask, region.shape, image), region)
+    np.testing.assert_array_equal(read_focus(focus, region.shape, image, may_be_dark=False), region)
+
+
+@pytest.mark.parametrize(("fits", "expected"), [((0, 0.15), None), ((0, 0.25), True), ((0.15, 0), False)])
+def test_only_a_good_fit_turns_a_map(fits, expected, monkeypatch):
+    monkeypatch.setattr("lib.files.images.measure_fit", Mock(side_effect=fits))
+    assert are_as_stored([save("a.png", film(0), 3)], lambda image: MASK) is expected
 
 
 def test_a_map_of_unclear_orientation_follows_its_source_or_is_rejected():

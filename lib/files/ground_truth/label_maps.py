@@ -60,6 +60,7 @@ class LabelMapFile:
     file: Path
     is_named: bool = False  # True if the user has named it as ground truth
     is_like_output: bool = False  # True if it is named like a propagated mask, which it may correct
+    is_as_stored: bool | None = None  # True if its folder ignores the EXIF orientation; see `lay_over`
 
     kind = "label map"
 
@@ -67,14 +68,16 @@ class LabelMapFile:
     def class_file(self) -> Path:
         """The class map that PASCAL VOC keeps for a map of objects, or else the file itself."""
         parts = ("SegmentationClass" if part == "SegmentationObject" else part for part in self.file.parts)
-        return path if (path := self.file.with_segments(*parts)).is_file() else self.file
+        return path if (path := Path(*parts)).is_file() else self.file
 
     def read(self, size: tuple[int, int], image: Path | None) -> StoredLabels:
         """Read the labels, with those of the `class_file`."""
         labels, class_map = read_label_map(self.file, size, is_named=self.is_named), None
-        labels = labels if image is None else lay_over(image, labels, self.file)
+        labels = (
+            labels if image is None else lay_over(image, labels, self.file, is_as_stored=self.is_as_stored)
+        )
         if self.class_file != self.file:
-            class_map = LabelMapFile(self.class_file).read(size, image)
+            class_map = LabelMapFile(self.class_file, is_as_stored=self.is_as_stored).read(size, image)
             if class_map.labels.shape != labels.shape:
                 raise InputError(f"{self.class_file} has another size than {self.file}")
         is_voc = any(map(_VOC_FOLDER.match, own_folders(self.file, image)))

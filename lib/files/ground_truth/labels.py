@@ -40,7 +40,7 @@ from lib.files.ground_truth.label_maps import (
 )
 from lib.files.ground_truth.meaning import Decision, Label, Labelled
 from lib.files.ground_truth.vector_files import VectorFile
-from lib.files.images import find_orientation, is_image, read_stored
+from lib.files.images import are_as_stored, is_image, read_stored
 from lib.files.marks import SOFTWARE, mark_of, read_mark
 from lib.files.pairing.candidates import (
     NUMBER,
@@ -93,8 +93,8 @@ def find_labels(
     return assign(images, candidates, are_frames=are_frames, parameter=parameter)
 
 
-def orient_alike(found: Labelled) -> Labelled:
-    """Return the labels of images, with the label maps of each folder marked by `find_orientation`.
+def orient_alike(found: Labelled, *, with_edges: bool = True) -> Labelled:
+    """Return the labels of images, with the label maps of each folder marked by `are_as_stored`.
 
     A folder that does not show its orientation follows the other folders, if they agree.
     """
@@ -103,15 +103,17 @@ def orient_alike(found: Labelled) -> Labelled:
         for file in (each.file for each in own if isinstance(each, LabelMapFile)):
             folders.setdefault(file.parent, {})[image] = file
 
-    def judge(maps: dict[Path, Path]) -> type[Path] | None:
-        return find_orientation(maps, lambda image: read_label_map(maps[image], is_named=True))
+    def judge(maps: dict[Path, Path]) -> bool | None:
+        return are_as_stored(
+            maps, lambda image: read_label_map(maps[image], is_named=True), with_edges=with_edges
+        )
 
-    kinds = {folder: kind for folder, maps in folders.items() if (kind := judge(maps))}
+    kinds = {folder: kind for folder, maps in folders.items() if (kind := judge(maps)) is not None}
     usual = next(iter(kinds.values())) if len(set(kinds.values())) == 1 else None
 
     def orient(label: Label) -> Label:
-        if isinstance(label, LabelMapFile) and (kind := kinds.get(label.file.parent, usual)):
-            return replace(label, file=kind(label.file))
+        if isinstance(label, LabelMapFile):
+            return replace(label, is_as_stored=kinds.get(label.file.parent, usual))
         return label
 
     return {image: list(map(orient, own)) for image, own in found.items()}
