@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageOps
+from skimage.data import grass
 
 import propagate_masks
 from helpers import write_video
@@ -111,6 +112,33 @@ def test_constraints_of_a_video_file_count_as_their_edges_show(steps, shown, eve
         save_mask(number, idx)
     known = find_known_in_frames(["masks"], write_clip(steps), 6 // every, every, parameter="within")
     assert {idx: int(own[0].file.stem) for idx, own in enumerate(known) if own} == expected
+
+
+@pytest.mark.parametrize(("speed", "margin"), [(4, 3), (7, 5)])
+@pytest.mark.parametrize("first_number", [0, 1])
+def test_a_mask_that_is_painted_over_its_outline_stays_on_its_frame(speed, margin, first_number):
+    rows, cols = np.indices((128, 192))
+    distances = [np.hypot(rows - 64, cols - 60 - speed * idx) for idx in range(5)]
+    ground = grass()[:128, :192, None] // 4 + 40
+    frames = [np.where(each[..., None] < 25, np.uint8([240, 60, 40]), ground) for each in distances]
+    video = write_video(pytest.importorskip("av"), Path("clip.mp4"), frames, shape=(128, 192))
+    save(f"masks/{2 + first_number:05}.png", np.uint8(distances[2] < 25 + margin))
+    known = find_known_in_frames(["masks"], video, 5, parameter="within")
+    assert [bool(own) for own in known] == [False, False, True, False, False]
+
+
+@pytest.mark.slow
+def test_a_mask_after_the_last_frame_proves_the_numbers_of_ffmpeg():
+    video = write_clip(6 * [0])  # The edges cannot tell equal frames apart.
+    masks = {idx: save_mask(idx + 1, idx) for idx in (2, 5)}
+    known = find_known_in_frames(["masks"], video, 6, parameter="within")
+    assert {idx: own[0].file for idx, own in enumerate(known) if own} == masks
+    files = propagate_masks.main([str(video), "--labels=masks"])
+    for idx, mask in masks.items():
+        np.testing.assert_array_equal(Image.open(files[idx]), Image.open(mask))
+    save_mask(0, 0)
+    with pytest.raises(InputError, match="00006.png has no frame"):
+        propagate_masks.main([str(video), "--labels=masks"])
 
 
 @pytest.mark.slow

@@ -295,12 +295,11 @@ def test_doubtful_numbers_of_still_images_are_rejected(masks, message, is_truth)
         find_labels(images, ["masks"], is_truth=is_truth)
 
 
-def test_only_constraints_of_a_video_file_may_count_from_1():
+def test_the_labels_of_a_video_file_may_count_from_1():
     files = touch(named("masks/{}", [1, 2, 3]))
     known = find_known_in_frames(["masks"], Path("clip.mp4"), 3, parameter="within")
     assert [labels[0].file for labels in known] == files
-    with pytest.raises(InputError, match="shifted"):
-        find_frame_labels(["masks"], Path("clip.mp4"), 3)
+    assert list(find_frame_labels(["masks"], Path("clip.mp4"), 3)) == [1, 2, 3]
 
 
 # Each layout has the paths of an image and of its file, given a scene {s} and a name {n}, and their source.

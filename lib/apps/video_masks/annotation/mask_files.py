@@ -64,11 +64,11 @@ def propagate_masks(
         labels = find_frame_labels(
             sources, path, len(video), None if corrections is None else edited.values()
         )
-        if all(Path(each).is_dir() for each in sources):
-            reject_missing_frames(labels, frames)
         if count_from_one(video, labels):
             labels = {number - 1: own for number, own in labels.items()}
             frames = name_frames(path, len(video) + 1)[1:]
+        if all(Path(each).is_dir() for each in sources):
+            reject_missing_frames(labels, frames)
         annotations = [each.file for parts in labels.values() for each in parts]
         drawn = without_placeholders(frames, {frames[idx]: own for idx, own in labels.items()}, shape)
         labels = {idx: own for idx, own in labels.items() if frames[idx] in drawn} or labels
