@@ -319,8 +319,10 @@ def _without_soft_edges(labels: np.ndarray, colors: np.ndarray, file: Path) -> n
     is_solid = (corner == labels[:-1, 1:]) & (corner == labels[1:, :-1]) & (corner == labels[1:, 1:])
     is_thin = 4 * np.bincount(corner[is_solid], minlength=len(sizes)) < sizes
     n_solid, is_soft = np.count_nonzero(sizes) - is_thin.sum(), is_thin[labels]
+    # Halving a mask gives few blends. Between close class numbers, as few could be thin classes.
+    n_needed = n_solid if np.ptp(colors) > _MAX_SOLID_LABELS else 3 * n_solid
     if (
-        3 * n_solid > is_thin.sum()
+        is_thin.sum() < n_needed
         or not 2 <= n_solid <= _MAX_SOLID_LABELS
         or is_soft.mean() > _MAX_SOFT_FRACTION
     ):

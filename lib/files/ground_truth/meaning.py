@@ -67,7 +67,7 @@ class Decision:
     """The meaning of the ground truth of a dataset. By default, each file speaks for itself."""
 
     ignore_label: int | None = None
-    # None if the sampled masks are binary, so that 255 is void only in a mask with several classes.
+    # None if no sampled mask tells, so that 255 is void only in a mask with several classes.
     is_255_void: bool | None = False
     class_fields: dict[Path, str] = field(default_factory=dict)  # of each file that has one
     # Only classification needs the legends of the files of each image, and the value of each class name.
@@ -303,13 +303,16 @@ def _examine(decision: Decision, label: Label, image: Path) -> list[str]:
 
 
 def _decide_255(maps: Mapping[Path, StoredLabels]) -> bool | None:
-    """Return True if 255 is void in some label maps. It is white among colors and the grays of a trimap."""
+    """Return True if 255 is void in some label maps. It is white among colors, and in binary masks."""
     if any(stored.is_voc and _has_voc_labels(stored) for stored in maps.values()):
         return True
     values = [set(np.unique(np.ma.compressed(stored.labels)).tolist()) for stored in maps.values()]
     colors = (color for file in maps if has_colors(file) for color in read_colors(file)[0].values())
     largest = max(set().union(*values) - {VOC_VOID}, default=0)
     if largest >= MAX_CLASSES or any(isinstance(color, str) for color in colors):
+        return False
+    drawn = [each for each in values if each - {BACKGROUND}]  # An empty mask fits both meanings.
+    if drawn and 2 * drawn.count({BACKGROUND, VOC_VOID}) >= len(drawn):
         return False
     return True if any(len(each) > 2 for each in values) else None
 

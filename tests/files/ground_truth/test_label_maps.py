@@ -61,6 +61,16 @@ def test_soft_edges_are_no_labels(tmp_path, caplog, mode):
     assert "a.png has anti-aliased boundaries" in caplog.text
 
 
+@pytest.mark.parametrize("factor", [2, 3, 4])
+@pytest.mark.parametrize("resample", [Image.Resampling.BOX, Image.Resampling.BILINEAR])
+def test_the_blended_edge_of_a_reduced_mask_is_not_an_object(tmp_path, factor, resample):
+    disk = np.hypot(*np.indices((80 * factor, 80 * factor)) - 40 * factor) < 25 * factor
+    Image.fromarray(np.uint8(255 * disk)).resize((80, 80), resample).save(tmp_path / "a.png")
+    labels = read_label_map(tmp_path / "a.png")
+    assert np.unique(labels).tolist() == [0, 255]
+    assert np.count_nonzero(labels) == pytest.approx(np.pi * 25**2, rel=0.02)
+
+
 def test_thin_objects_stay(tmp_path):
     """Lines, points, and superpixels with some single pixels."""
     rng = np.random.default_rng(0)

@@ -247,6 +247,17 @@ def test_the_void_of_pascal_voc_and_labelme_is_void(caplog, folders, palette):
     assert "WARNING" not in caplog.text
 
 
+@pytest.mark.parametrize(("n_binary", "n_empty", "is_void"), [(5, 0, False), (1, 4, False), (0, 5, True)])
+def test_one_dark_gray_does_not_make_the_objects_of_binary_masks_void(n_binary, n_empty, is_void):
+    binary = 255 * (SQUARES == 1)
+    masks = [binary + 38 * (SQUARES == 2), *n_binary * [binary], *n_empty * [0 * binary]]
+    for idx, mask in enumerate(masks):
+        save(f"images/{idx}.jpg")
+        save(f"masks/{idx}.png", mask)
+    labels = FolderDataset(Path())[0].annotations[0]
+    np.testing.assert_array_equal(labels == VOID, is_void & (SQUARES == 1))
+
+
 def test_255_is_the_object_of_a_binary_mask():
     save("JPEGImages/a.jpg")
     save("SegmentationClass/a.png", 255 * (SQUARES == 1), voc_colors())
