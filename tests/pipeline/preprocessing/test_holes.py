@@ -99,6 +99,14 @@ def test_a_far_plane_also_shows_through_gaps(gaps, far):
     np.testing.assert_array_equal(find_holes(depth), gaps)
 
 
+@pytest.mark.parametrize("has_texture", [False, True])
+def test_semi_dense_depth_has_no_far_plane(has_texture):
+    is_band = (ROWS % 40 // 8 == 2) | (COLS % 40 // 8 == 2)
+    is_patch = has_texture & (ROWS > 55) & (COLS > 55)
+    is_measured = (is_band | is_patch) & ((ROWS % 40 != 17) | (COLS % 10 > 0))
+    np.testing.assert_array_equal(find_holes(np.where(is_measured, 20 * DEPTH, 65_535)), ~is_measured)
+
+
 def test_the_end_of_a_range_is_a_hole_despite_blur_and_outliers():
     is_dot = (ROWS > 50) & (ROWS % 30 < 7) & (COLS % 30 < 7)
     blurred = gaussian_filter(np.where(SKY | is_dot, 65_535.0, DEPTH), 0.7, radius=2)
