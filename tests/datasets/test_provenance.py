@@ -1,5 +1,6 @@
 """An evaluation skips the images that a checkpoint was trained on."""
 
+import json
 import re
 import shutil
 from pathlib import Path
@@ -69,6 +70,17 @@ def test_pretrained_flow_model_on_davis(davis_root, count_seen):
     dataset = DAVISDataset(davis_root, str(davis_root / "both.txt"))
     assert count_seen(SHIPPED_WEIGHTS["fast_flow"], dataset) == 2
     assert count_seen(SHIPPED_WEIGHTS["fast"], dataset) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SHIPPED_WEIGHTS)
+def test_pretrained_models_recognize_bsds_in_a_folder(name, own_images, tmp_path, monkeypatch, count_seen):
+    keys = [provenance.file_sha256(file)[:12] for file in sorted(own_images.glob("*.jpg"))]
+    listed = json.loads(provenance._BENCHMARK_FILES.read_text())
+    assert [len(listed[f"BSDS500 {split}"].split()) for split in ("train", "val")] == [200, 100]
+    (tmp_path / "files.json").write_text(json.dumps({"BSDS500 train": " ".join(keys[:3])}))
+    monkeypatch.setattr(provenance, "_BENCHMARK_FILES", tmp_path / "files.json")
+    assert count_seen(SHIPPED_WEIGHTS[name], FolderDataset(own_images)) == 3
 
 
 @pytest.mark.slow
