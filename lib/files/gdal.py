@@ -6,11 +6,11 @@ GDAL reads them, through rasterio. `lib.files.tiff` and `lib.files.pillow` read 
 import logging
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -137,6 +137,15 @@ def read_georeference(path: Path) -> Georeference:
             return georeference_of(file)
     except InputError:  # GDAL does not know all formats of Pillow
         return PIXELS
+
+
+def read_control_points(path: Path) -> dict[str, Any]:
+    """Return the control points and the RPCs of an image as keywords of `rasterio.open`, if it has any."""
+    with suppress(InputError), open_raster(path) as file:  # GDAL may be missing, or not know the format.
+        (gcps, crs), rpcs = file.gcps, file.rpcs
+        if gcps or rpcs:
+            return {"gcps": gcps, "crs": crs, "rpcs": rpcs}
+    return {}
 
 
 def check_same_grid(image: Path, mask: Path) -> None:

@@ -19,6 +19,7 @@ from lib.runtime.errors import InputError
 from lib.runtime.notices import logged
 
 rasterio = pytest.importorskip("rasterio", reason="needs rasterio")
+pytest.importorskip("rasterio.shutil")
 
 SHAPE = 20, 31
 UTM = {"crs": "EPSG:32633", "transform": rasterio.Affine(10, 0, 500_000, 0, -10, 4_600_000)}
@@ -216,6 +217,18 @@ def test_labels_keep_the_location_of_their_image(path, tmp_path, monkeypatch, lo
     assert read_location(tmp_path / "labels.tif") == read_location(path)
     with rasterio.open(tmp_path / "labels.tif") as file:
         assert file.colormap(1)[1] == (200, 10, 0, 255)
+
+
+@pytest.mark.parametrize("name", ["a.tif", "a.png"])
+@pytest.mark.parametrize("location", [{"crs": "EPSG:32633", "gcps": CORNERS}, {"rpcs": RPCS}])
+@pytest.mark.filterwarnings("ignore::rasterio.errors.NotGeoreferencedWarning")
+def test_labels_keep_a_location_from_a_sidecar_file(tmp_path, name, location):
+    write_geotiff(tmp_path / "tagged.tif", make_bands(1, np.uint8), **location)
+    options = {"driver": "GTiff", "profile": "BASELINE"} if name == "a.tif" else {"driver": "PNG"}
+    rasterio.shutil.copy(tmp_path / "tagged.tif", tmp_path / name, **options)
+    assert len(list(tmp_path.glob("a.*"))) > 1
+    write_labels(np.ones(SHAPE, np.int32), tmp_path / name, "fast", tmp_path / "labels.tif", {})
+    assert read_location(tmp_path / "labels.tif") == read_location(tmp_path / "tagged.tif")
 
 
 def test_damaged_and_complex_files_are_named(path):
