@@ -10,6 +10,7 @@ import train_base_model
 import train_contours
 import train_optflow_composite_model
 from helpers import fails_with
+from lib.training.run_folder import LOG, read_log
 from scenes import make_scenes, write_scenes
 from ssn_superpixels import shipped_weights
 
@@ -103,6 +104,21 @@ def test_a_run_is_not_resumed_into_the_folder_of_another_run(has_ids, capsys):
         assert "contains another run" in fails_with(main, [*argv, "--train_iter=2"], capsys)
     assert {path: path.read_bytes() for path in Path().rglob("*.*")} == before
     assert main(["--resume=b/copied.pth", "--out_dir=a", "--train_iter=2"]).step == 2  # a backup of that run
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_loading", "no_verdict")
+def test_a_run_that_is_resumed_into_another_folder_keeps_its_best_model():
+    main, options = RUNS["adapt"]
+    main([*options.split(), "--out_dir=first"])
+    state = torch.load("first/last_model.pth")
+    torch.save(state | {"best_score": 2.0}, "first/last_model.pth")  # No later model can beat this.
+    best = Path("first/best_model.pth").read_bytes()
+    for folder in ("other", "first"):
+        main(["--resume=first/last_model.pth", f"--out_dir={folder}", "--train_iter=2"])
+        assert Path(folder, "best_model.pth").read_bytes() == best
+    steps = [[line["step"] for line in read_log(Path(folder, LOG))] for folder in ("other", "first")]
+    assert steps[0] == steps[1]
 
 
 @pytest.mark.slow

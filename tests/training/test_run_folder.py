@@ -20,7 +20,7 @@ def plot_training(log, metric):
 
 
 def test_a_validation_renders_the_curves(tmp_path, rendered_figures):
-    folder = RunFolder(tmp_path, {}, {"step": 0}, "asa", is_new=True)
+    folder = RunFolder(tmp_path, {}, {"step": 0}, "asa")
     folder.log(1, {"loss": 0.6})
     (tmp_path / "curves.png").unlink()  # A run that is killed after its first log line has curves.
     folder.log(1, {"loss": 0.5})
@@ -53,7 +53,7 @@ def test_a_run_without_validation_images_shows_no_score():
 
 def test_a_best_model_with_the_initial_weights_lists_the_images_of_its_run(tmp_path):
     description = {"training_data": ["a", "b"], "initial_training_data": ["a"], "run_id": "1"}
-    folder = RunFolder(tmp_path, description, {"step": 0}, "asa", is_new=True)
+    folder = RunFolder(tmp_path, description, {"step": 0}, "asa")
     folder.save("best_model.pth", {"step": 0, "weights": {}})
     stored = torch.load(tmp_path / "best_model.pth")
     assert stored["training_data"] == ["a", "b"]
