@@ -7,7 +7,8 @@ import logging
 import math
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import combinations, takewhile
+from itertools import combinations, pairwise, takewhile
+from typing import NamedTuple
 
 import numpy as np
 from scipy import ndimage
@@ -35,7 +36,16 @@ _MAX_GROWTH = 2  # A change that has grown by this factor has spread beyond its 
 _WHOLE = 0.9  # A removal of this fraction of a separate piece applies to all of it.
 _MAX_GAP = 1 / 4  # widths of a removed part; fragments within this distance belong to one piece
 _SEAM = 5  # pixels; two masks of one boundary differ by less, so a thinner remainder is not a part
+_MIN_PART = 0.1  # of the largest part of an edit; a smaller fragment is followed with the nearest part
 _TAKEOVER = 0.8  # A new object that claims a smaller fraction of an earlier one is split off it.
+
+
+class _Doubt(NamedTuple):
+    """A frame in which an added part is lost or suddenly shrinks, and its mask in the `last` frame before."""
+
+    frame: int
+    last: int
+    mask: Runs
 
 
 def propagate_edits(state: State, source: VideoSource, progress: StageProgress) -> State:
@@ -138,28 +148,49 @@ def _correct_track(
 
     for idx, mask in _limit_removal(follow(was_own & (stated == DENIED), was_own), edit.frame, layer):
         change(idx, mask, 0)
-    added, losses = _limit_addition(follow(is_given & ~was_own, stated > 0), edit.frame, layer)
-    for idx, part in added.items():
-        change(idx, _add_seams(part.decode() > 0, result[idx].decode() <= 0), rank)
+    doubts = []
+    for part in _split_parts(is_given & ~was_own):
+        added, ends = _limit_addition(follow(part, stated > 0), edit.frame, layer)
+        doubts += ends
+        for idx, mask in added.items():
+            change(idx, _add_seams(mask.decode() > 0, result[idx].decode() <= 0), rank)
     # These pixels were in the layer already, but another object may have hidden them.
     regained, _ = _limit_addition(follow(is_given & was_own & edit.takes, was_own), edit.frame, layer)
     for idx, part in regained.items():
         change(idx, (part.decode() > 0) & (result[idx].decode() > 0), rank)
     result[edit.frame] = Runs.encode(np.where(is_stated(stated), stated, before))
-    return tuple(result), losses
+
+    def is_missing(doubt: _Doubt) -> bool:
+        """Return False if the found object has most of the part, although it cannot be followed."""
+        rows, cols = source.carry(doubt.mask.decode() > 0, doubt.last, doubt.frame)
+        return bool(np.mean(result[doubt.frame].decode()[rows, cols] > 0) < 1 / 2)
+
+    losses = (next(filter(is_missing, of_side), None) for of_side in doubts)
+    return tuple(result), [loss.frame for loss in losses if loss]
 
 
-def _limit_addition(track: Track, start: int, layer: Layer) -> tuple[Track, list[int]]:
-    """Return an added part until it is lost or meets an opposite edit, and the frames in which it is lost.
+def _split_parts(mask: np.ndarray) -> list[np.ndarray]:
+    """Return the separate parts of a mask, each with the small fragments around it."""
+    pieces = ndimage.label(ndimage.maximum_filter(mask, _SEAM))[0] * mask
+    sizes = np.bincount(pieces[mask], minlength=1)
+    large = np.flatnonzero(sizes > _MIN_PART * sizes.max())
+    nearest = ndimage.distance_transform_edt(
+        ~np.isin(pieces, large), return_distances=False, return_indices=True
+    )
+    return [mask & (pieces[*nearest] == piece) for piece in large]
+
+
+def _limit_addition(track: Track, start: int, layer: Layer) -> tuple[Track, list[list[_Doubt]]]:
+    """Return an added part until it is lost or meets an opposite edit, and the doubts on each side of it.
 
     A part is also lost if it spreads, dwindles and grows again, or comes off its object.
     """
     if not track:
         return {}, []
-    kept, losses, is_attached = [], [], _is_near(track[start], layer[start], _SEAM)
+    kept, doubts, is_attached = [], [], _is_near(track[start], layer[start], _SEAM)
     for frames in _split_sides(start, layer):
-        reached, size = list[int](), track[start].area
-        for idx in frames:
+        reached, size, ends = list[int](), track[start].area, []
+        for last, idx in pairwise([start, *frames]):
             part = track.get(idx)
             if part and _covers(layer[idx].decode() == DENIED, part):
                 reached = _keep_nearer(reached, start, idx)
@@ -167,13 +198,16 @@ def _limit_addition(track: Track, start: int, layer: Layer) -> tuple[Track, list
             is_lost = not part or part.area > _MAX_GROWTH * size
             if part and is_attached and layer[idx].area:
                 is_lost |= not _is_near(part, layer[idx], max(_SEAM, math.isqrt(size)))
+            # The part may end with its object.
+            if layer[idx].area and (is_lost or 2 * track[idx].area < track[last].area):
+                ends.append(_Doubt(idx, last, track[last]))
             if is_lost:
-                losses += [idx] if layer[idx].area else []  # The part may end with its object.
                 break
             reached.append(idx)
             size = min(size, track[idx].area)
         kept += reached
-    return {idx: track[idx] for idx in kept}, losses
+        doubts.append(ends)
+    return {idx: track[idx] for idx in kept}, doubts
 
 
 def _limit_removal(track: Track, start: int, layer: Layer) -> Iterator[tuple[int, np.ndarray]]:

@@ -14,10 +14,12 @@ from lib.apps.video_masks.propagation.propagator import Propagator, load_propaga
 from lib.apps.video_masks.regions import StageProgress
 from lib.apps.video_masks.sampling import FrameSampler
 from lib.files.videos import Video, select_frames
+from lib.optflow.estimation import ADAPTIVE, estimate_direction
 from lib.optflow.settings import FrameGap
 from lib.optflow.speed import LocalGaps
 from lib.optflow.window import MAX_COPIES, FrameWindow
 from lib.pipeline.preprocessing.inputs import Inputs
+from lib.pipeline.preprocessing.scaling import show_image
 from lib.runtime.defaults import DEFAULT_FRAME_STEP, VOID
 from lib.runtime.errors import InputError
 from lib.segmentation.result import Superpixels
@@ -92,6 +94,14 @@ class VideoSource:
         yield from (
             (other, mask > 0) for other, (_, mask) in zip(indices, results, strict=True) if mask.any()
         )
+
+    def carry(self, part: np.ndarray, idx: int, adjacent: int) -> np.ndarray:
+        """Return the positions (2, n) of the pixels of a part (H, W) in an adjacent frame, by their flow."""
+        first = min(idx, adjacent)
+        images = [show_image(each) for each in select_frames(self.video, first, first + 1).read_raw()]
+        flow = estimate_direction(images[idx - first], images[adjacent - first], ADAPTIVE)
+        positions = np.rint(np.argwhere(part) + flow[part]).astype(int)
+        return positions.clip(0, np.subtract(part.shape, 1)).T
 
     def segment(self, idx: int, n_spixels: int) -> Superpixels:
         """Return the superpixels of a frame. They need only the frames around it, and not the graph."""
