@@ -2,8 +2,10 @@
 
 import sys
 
+import numpy as np
 import pytest
 
+import eval_base_model
 from benchmarks import benchmark_speed
 from helpers import translated_frames, write_frames
 from lib.runtime.errors import RunError
@@ -17,6 +19,17 @@ def test_a_task_is_measured_through_both_interfaces(tmp_path, monkeypatch):
     results = benchmark_speed.main([str(tmp_path / "clip"), "--tasks", "RGB-D"])
     assert list(results) == [("RGB-D", "command", "small"), ("RGB-D", "Python", "small")]
     assert all(each.processor_seconds > 0.1 and 0.05 < each.gigabytes < 5 for each in results.values())
+
+
+@pytest.mark.parametrize("source", [benchmark_speed.FOLDERS, benchmark_speed.TABLE])
+def test_the_stand_in_labels_are_accepted_as_ground_truth(tmp_path, monkeypatch, source):
+    monkeypatch.chdir(tmp_path)
+    rows, cols = np.indices((120, 212))
+    glow = np.where(cols < 30, 0, 200 - np.hypot(rows - 60, cols - 106) / 8)  # Its center gets the label 1.
+    frame = np.uint8(np.dstack(3 * [glow + np.random.default_rng(0).integers(0, 30, glow.shape)]))
+    benchmark_speed.write_inputs([frame, frame[::-1]], (212, 120), tmp_path)
+    (means,) = eval_base_model.main([*source.split(), "--nspix=20", "--nworkers=0"]).values()
+    assert means[0]["images"] == 2
 
 
 def test_a_task_that_fails_gets_no_time(tmp_path):
