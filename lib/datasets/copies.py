@@ -21,9 +21,7 @@ from lib.runtime.errors import InputError
 from lib.runtime.signals import stop_flag
 
 _SIDE, _N_BLOCKS = 32, 8  # of a thumbnail in pixels, and in the blocks by which similar ones are searched
-_N_COMPARED = (
-    16  # most similar thumbnails with the same mask; comparing all of them would take quadratic time
-)
+_N_COMPARED = 16  # most similar thumbnails with the same mask; comparing all would take quadratic time
 # Copies correlate at least this well, and differ by at most these gray levels once their contrasts are equal.
 _MIN_CORRELATION, _MAX_RESIDUAL = 0.95, 1.0
 
@@ -75,7 +73,7 @@ def _pair_thumbnails(thumbnails: np.ndarray) -> Iterator[tuple[int, int]]:
     contrasts = thumbnails.std(axis=(1, 2))
     units = thumbnails / np.maximum(contrasts, 1e-6)[:, None, None]
     blocks = units.reshape(len(units), _N_BLOCKS, -1, _N_BLOCKS, _SIDE // _N_BLOCKS).mean(axis=(2, 4))
-    points = sum(_list_orientations(blocks))[:, *np.triu_indices(_N_BLOCKS // 2)]  # The others repeat these.
+    points = _list_orientations(blocks).sum(axis=0)[:, *np.triu_indices(_N_BLOCKS // 2)]  # the distinct sums
     _, nearest = KDTree(points).query(points, min(_N_COMPARED, len(points)))
     for idx, others in enumerate(nearest):
         correlations = np.einsum("oyx,nyx->no", _list_orientations(units[idx]), units[others]) / _SIDE**2

@@ -79,7 +79,7 @@ def write_published(
 
 def _list_curves(runs: Sequence[Row], column: str) -> dict[str, Curve]:
     """Return a curve over the measured number of superpixels for each method and position scale."""
-    groups, curves = group(runs, CURVE), {}
+    groups, curves = group(runs, CURVE), dict[str, Curve]()
     is_sweep = len({method for method, _ in groups}) < len(groups)
     for (method, pos_scale), curve_runs in groups.items():
         line = f"{method}, pos_scale {pos_scale:g}" if is_sweep and pos_scale is not None else method
