@@ -103,13 +103,16 @@ class StoredModel:
             self.parts[name] = stored_name, self._key, data["images"]
             stored_folders = self._record["data"][stored_name].get("label_folders", {})
             known = {_identify_labels(each): folder for folder, each in stored_folders.items()}
+            unknown = []
             for folder, labels in data.get("label_folders", {}).items():
                 if stored := known.get(_identify_labels(labels)):
                     part = name_part(stored_name, stored), f"{self._key}@{stored}", labels["images"]
                     self.parts[name_part(name, folder)] = part
                 else:
-                    text = "%s has no scores at the counts of %s, because it was evaluated without them"
-                    logger.warning(text, self.weights, folder)
+                    unknown.append(folder)
+            if unknown:
+                text = "%s has no scores at the counts of %s, because it was evaluated without them"
+                logger.warning(text, self.weights, ", ".join(unknown))
 
     def read_scores(self, part: str, setting: Setting) -> list[dict[str, Any]]:
         """Return the scores of each image in a part of the journal, in the form of an `Entry`."""
