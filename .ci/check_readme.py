@@ -55,6 +55,13 @@ def write_bsds(root: Path) -> None:
         savemat(annotations / f"{seed}.mat", {"groundTruth": cells})
 
 
+def write_label_maps(folder: Path, images: Path) -> None:
+    """Write label maps that replace the scores of a published network, which only the real images have."""
+    folder.mkdir()
+    for image in images.iterdir():
+        np.save(folder / image.stem, np.indices(SHAPE)[1] // 16)
+
+
 def write_davis(root: Path) -> None:
     """Write one video of three frames per split in the layout of DAVIS 2016."""
     from lib.datasets.davis import read_split
@@ -111,6 +118,7 @@ def main() -> None:
         for path in (*ROOT.glob("*.py"), *(ROOT / name for name in ("demo", "lib", "trained_models"))):
             (folder / path.name).symlink_to(path)
         write_bsds(folder / "BSR")
+        write_label_maps(folder / "cds", folder / "BSR/BSDS500/data/images/test")
         write_davis(folder / "DAVIS2016/DAVIS")
         # The blocks of the training depend only on each other, so they run in parallel with the others.
         training: list[Command] = []

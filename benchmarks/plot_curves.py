@@ -1,15 +1,12 @@
-"""Plot ASA and boundary recall over the number of superpixels, from a table of an evaluation.
+"""Plot ASA and boundary recall over the number of superpixels, from the summary.csv of an evaluation.
 
-The table is summary.csv, or comparisons.csv for label folders. Folders such as CDS_216 and CDS_600 form one
-curve. These commands draw the figures of the README and of the results:
+This command draws the figure of the README:
 
     python -m benchmarks.plot_curves benchmarks/results/bsds500_summary.csv --out docs/curves.png
-    python -m benchmarks.plot_curves benchmarks/results/bsds500_learned.csv --out docs/learned.png
 """
 
 import argparse
 import csv
-import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -23,16 +20,11 @@ type Row = dict[str, str]
 
 
 def group_means(rows: Sequence[Row]) -> dict[str, list[Row]]:
-    """Return the means of each curve, by rising count. Single videos, seeds and differences are skipped."""
-    means = [row for row in rows if not (row.get("video") or row.get("seed") or " - " in row["method"])]
-    folders = {row["method"].partition("@")[2] for row in means}
-    curve_of = {folder: re.sub(r"_\d+$", "", folder) for folder in folders}
+    """Return the means of each curve, by rising count. Single videos and seeds are skipped."""
     curves: dict[str, list[Row]] = {}
-    first_matched: dict[str, str] = {}  # A model is drawn only at the counts of its first label folders.
-    for row in means:
-        method, _, folder = row["method"].partition("@")
-        if first_matched.setdefault(method, curve_of[folder]) == curve_of[folder]:
-            curves.setdefault(row.get("model") or curve_of.get(method, method), []).append(row)
+    for row in rows:
+        if not (row.get("video") or row.get("seed")):
+            curves.setdefault(row.get("model") or row["method"], []).append(row)
     return {name: sorted(own, key=lambda row: float(row["n_spixels"])) for name, own in curves.items()}
 
 
@@ -41,7 +33,7 @@ def main(argv: Sequence[str] | None = None) -> Figure:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("summary", type=Path, help="read this table of an evaluation on one dataset")
+    parser.add_argument("summary", type=Path, help="read this summary of an evaluation on one dataset")
     parser.add_argument("--out", type=Path, default=Path("curves.png"), help="write the figure to this file")
     args = parser.parse_args(argv)
     with args.summary.open(encoding="utf-8-sig", newline="") as file:

@@ -1,7 +1,5 @@
 """The benchmarks of curves, ablations, batches and narrow superpixels run on a miniature BSDS500."""
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 
@@ -19,19 +17,6 @@ def test_curves_show_every_method_at_its_measured_numbers(bsds_root, tmp_path):
     curves = {line.get_label(): line.get_xydata().tolist() for line in panels[0].lines}
     assert list(curves) == ["fast", "grid"]
     assert curves["fast"] == sorted([row["n_spixels"], row["asa"]] for row in rows if row["method"] == "base")
-
-
-def test_label_folders_of_one_method_form_a_curve(bsds_root, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    folders = {"theirs_9": 9, "theirs_4": 4, "others_5": 5}
-    for folder, count in folders.items():
-        Path(folder).mkdir()
-        np.save(f"{folder}/100.npy", np.broadcast_to(np.arange(92) * count // 92, (60, 92)))
-    options = [f"--bsds_root={bsds_root}", "--bsds_split=train", "--base_model_weights=ours=fast"]
-    eval_base_model.main([*options, "--nspix=6", "--out_dir=results", "--compare", *folders])
-    lines = plot_curves.main(["results/comparisons.csv"]).axes[0].lines
-    counts = {line.get_label(): line.get_xdata().tolist() for line in lines}
-    assert counts == {"theirs": [4, 9], "ours": [4, 9], "others": [5]}
 
 
 def test_numbered_models_and_seeds_have_one_curve_each(bsds_root, tmp_path):

@@ -114,16 +114,18 @@ def test_the_rows_of_the_superpixels(list_cells, datasets):
 
 
 @pytest.mark.parametrize("n_cells", [216, 600, 1176])
-@pytest.mark.parametrize("method", ["accurate", "fast", "CDS", "AINet", "SpixelFCN", "SIN"])
+@pytest.mark.parametrize("method", ["accurate", "fast", "unplaced", "CDS", "AINet", "SpixelFCN", "SIN"])
 def test_the_rows_of_the_learned_methods(method, n_cells):
     with (REPO_ROOT / "benchmarks/results/bsds500_learned.csv").open(encoding="utf-8") as file:
         rows = {row["method"]: row for row in csv.DictReader(file)}
     if method.islower():
-        title, row, lead = f"`{method}`", rows[f"{method}@CDS_{n_cells}"], ""
+        title = "`fast --no_placement`" if method == "unplaced" else f"`{method}`"
+        row, lead = rows[f"{method}@cds_{n_cells}"], ""
     else:
-        title, row, difference = method, rows[f"{method}_{n_cells}"], rows[f"fast - {method}_{n_cells}"]
+        name = f"{method.lower()}_{n_cells}"
+        title, row, difference = method, rows[name], rows[f"fast - {name}"]
         lead = f"{float(difference['asa']):+.4f} ± {float(difference['asa_error']):.4f} "
-        assert min(float(difference[name]) for name in ("asa", "boundary_recall")) > 0
+        assert min(float(difference[metric]) for metric in ("asa", "boundary_recall")) > 0
     count, asa, recall = (float(row[name]) for name in ("n_spixels", "asa", "boundary_recall"))
     assert f"| {title} | {count:,.0f} | {asa:.4f} | {lead}| {recall:.3f} |" in read_pages("results")
 
