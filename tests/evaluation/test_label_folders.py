@@ -66,7 +66,7 @@ def test_paired_difference_at_the_count_of_each_image(argv, suffix, bsds_root, b
     sizes = {row["method"]: (row["images"], row["n_spixels"]) for row in rows}
     assert sizes == {"base": (4, 30), "theirs": (3, 9), "base@theirs": (3, 9), "base - theirs": (3, 0)}
     assert f"base - theirs: ASA {mean:+.4f} ± {error:.4f} (3 images" in caplog.messages[-1]
-    assert re.search(rf"\| \S+ - theirs .* {mean:.4f} \| {error:.4f} \|", caplog.text)
+    assert re.search(rf"\| \S+ - theirs .* \+{mean:.4f} \| {error:.4f} \|", caplog.text)
 
 
 @pytest.mark.slow

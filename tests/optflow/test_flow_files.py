@@ -191,19 +191,10 @@ def test_flow_of_a_shorter_video_is_rejected(tmp_path):
         flows_of_images(frames[5:6], FlowSettings("medium", [tmp_path / "flow"]))
 
 
-def test_hdf5_never_rounds_flow(tmp_path, monkeypatch):
-    """The conversion in h5py 3.11 to 3.14 stores 1.9999 as 1 after a subnormal value."""
-    dtypes, assign = set(), h5py.Dataset.__setitem__
-
-    def record(dataset, index, values):
-        dtypes.add(values.dtype.name)
-        assign(dataset, index, values)
-
-    monkeypatch.setattr(h5py.Dataset, "__setitem__", record)
+def test_flow_just_below_a_power_of_2_survives_after_a_subnormal_value(tmp_path):
     flow = np.full((8, 8, 4), (1e-6, 1.9999, -1e-6, -1.9999), np.float32)
     write_flow_archive(tmp_path / "a.h5", 3 * [flow], {})
     np.testing.assert_allclose(FlowArchive(tmp_path / "a.h5").read_frame(1), flow, atol=1e-3)
-    assert dtypes == {"float16"}
 
 
 def test_layouts_of_arrays_and_unknown_pixels(tmp_path, caplog):

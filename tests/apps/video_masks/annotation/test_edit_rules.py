@@ -231,10 +231,12 @@ def test_an_added_part_ends_where_it_is_lost(columns, lost, caplog):
 
     source = Mock(**{"video.first_number": 100})
     source.follow.return_value = enumerate(draw(*each) for each in columns)
+    source.carry = lambda part, *frames: part.nonzero()  # Nothing moves.
     state = State((5, 10, 48)).add_found({1: 5 * [Runs.encode(draw(0, 10))]})
     state = propagate_edits(state.set_mask(0, 1, draw(0, 10) | draw(*columns[0])), source, None)
     assert [state.labels(idx)[:, 10:].any() for idx in range(5)] == [idx < (lost or 5) for idx in range(5)]
-    expected = [f"the part that was added to object 1 in frame 100 is lost in frame 10{lost}"]
+    # In each case, most of the part is missing in frame 2, even if a rest is still selected there.
+    expected = ["the part that was added to object 1 in frame 100 is lost in frame 102"]
     assert caplog.messages == (expected if lost else [])
 
 
