@@ -66,7 +66,7 @@ class PublishedScores:
         self.description |= {**sources[network], "scored_by": sources["scored_by"]}
         self.description["counts_sha256"] = hashlib.sha256(repr(self.counts).encode()).hexdigest()
 
-    def match(self, record: Mapping[str, Any]) -> None:
+    def match(self, record: Mapping[str, Any], datasets: Mapping[str, Any]) -> None:
         """Raise `InputError` if the evaluation with this record has a metric that is not stored."""
         if lacking := [name for name in record["metrics"] if name not in self._metrics]:
             text = f"{self.network} has no stored scores of {lacking[0]}; choose other `metrics`"

@@ -12,6 +12,8 @@ from typing import Any, NoReturn
 
 from lib.checkpoints.weights import file_sha256
 from lib.datasets.base import printable_name
+from lib.datasets.folder import FolderDataset
+from lib.evaluation.changed_masks import find_changed_mask
 from lib.evaluation.journal import READING_OPTIONS, Journal, name_part, read_entries
 from lib.evaluation.methods import Run, Setting, is_stored, run_key
 from lib.evaluation.record import CONTENTS, PROJECT, RECORD, read_record
@@ -38,8 +40,7 @@ def open_stored_models(name: str, folder: Path, chosen_name: str | None) -> list
     entries = read_entries(folder / JOURNAL)
     if not (record.get("methods") and is_finished and entries):
         raise InputError(f"{folder} is unfinished or damaged; complete it with `resume`", parameter="compare")
-    version = record.get("versions", {}).get(PROJECT, "")
-    if tuple(map(int, re.findall(r"\d+", version))) < _FIRST_VERSION:
+    if _read_version(record) < _FIRST_VERSION:
         text = "is older than version 2.4.0, which reads some ground truth differently; evaluate it again"
         raise InputError(f"{folder} {text}", parameter="compare")
     # All other methods were subtracted from the evaluated one.
@@ -48,6 +49,11 @@ def open_stored_models(name: str, folder: Path, chosen_name: str | None) -> list
     keys = sorted(key for key in record["methods"] if method_of(key) == method_of(evaluated))
     journal = Journal(None, record, entries)
     return [StoredModel(name, folder, chosen_name, key, record, journal) for key in keys]
+
+
+def _read_version(record: Mapping[str, Any]) -> tuple[int, ...]:
+    """Return the major and the minor version that wrote a record."""
+    return tuple(map(int, re.findall(r"\d+", record.get("versions", {}).get(PROJECT, ""))))[:2]
 
 
 def copy_stored_scores(
@@ -88,8 +94,8 @@ class StoredModel:
         # For each part of the new journal: the stored part, the key in it, and its number of images.
         self.parts: dict[str, tuple[str, str, int]] = {}
 
-    def match(self, record: Mapping[str, Any]) -> None:
-        """Find the scores for the evaluation with this record. Raises `InputError` if they do not fit."""
+    def match(self, record: Mapping[str, Any], datasets: Mapping[str, Any]) -> None:
+        """Find the scores for the record and the datasets of an evaluation, or raise `InputError`."""
         for name in READING_OPTIONS:
             theirs, ours = (each.get("options", {}).get(name, "unset") for each in (self._record, record))
             if theirs != ours:
@@ -100,6 +106,7 @@ class StoredModel:
                 self._reject(f"lacks {noun}: {' '.join(map(str, lacking))}; it has {has}")
         for name, data in record["data"].items():
             stored_name = self._find_dataset(name, data)
+            self._check_masks(datasets[name])
             self.parts[name] = stored_name, self._key, data["images"]
             stored_folders = self._record["data"][stored_name].get("label_folders", {})
             known = {_identify_labels(each): folder for folder, each in stored_folders.items()}
@@ -136,6 +143,12 @@ class StoredModel:
                 self._reject(f"has {sizes}, but not the same {kind} as the {data['images']} of {name}")
             stored = same
         return next(iter(stored))
+
+    def _check_masks(self, dataset: Any) -> None:
+        """Raise `InputError` if the version of the folder read the same files as other ground truth."""
+        may_differ = _read_version(self._record) == (2, 4) and isinstance(dataset, FolderDataset)
+        if may_differ and (mask := find_changed_mask(dataset)):
+            self._reject(f"comes from version 2.4, which read {mask} differently; evaluate it again")
 
     def _reject(self, problem: str) -> NoReturn:
         raise InputError(f"{self.weights} {problem}", parameter="compare")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
 
 import eval_base_model
 import eval_optflow_composite_model
@@ -157,6 +158,45 @@ def test_a_folder_that_does_not_fit_is_rejected(change, options, message, evalua
     before = read_files("old")
     assert message in fails_with(evaluate, f"--compare old {options}", capsys)
     assert read_files("old") == before
+
+
+def write_disks(root, factor=1, mode="L", gray=0):
+    """Write masks that were `factor` times as large. The first one has a pixel with the value `gray`."""
+    rows, cols = np.indices((48 * factor, 64 * factor)) / factor
+    for idx in range(3):
+        mask = Image.fromarray(np.uint8(255) * (np.hypot(rows - 24, cols - 25 - 5 * idx) < 15)).reduce(factor)
+        photo = mask.point(lambda value: 60 + value // 2)
+        mask.putpixel((0, 0), 0 if idx else gray)
+        for folder, image in (("images", photo), ("masks", mask.convert(mode))):
+            (root / folder).mkdir(parents=True, exist_ok=True)
+            image.save(root / folder / f"{idx}.png")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("masks", "options", "is_changed"),
+    [
+        ({}, [], False),
+        ({"gray": 3}, [], True),
+        ({"gray": 3}, ["--ignore_label=3"], True),
+        ({"gray": 3}, ["--ignore_label=-1"], False),
+        ({"factor": 2}, [], True),
+        ({"factor": 2, "mode": "RGB"}, [], True),
+        ({"factor": 4}, [], False),
+    ],
+)
+def test_a_folder_of_version_2_4_needs_masks_that_it_read_alike(masks, options, is_changed, tmp_path, capsys):
+    write_disks(tmp_path / "data", **masks)
+    argv = [f"--data_root={tmp_path / 'data'}", "--nspix=6", *options]
+    eval_base_model.main([*argv, f"--out_dir={tmp_path / 'old'}"])
+    argv.append(f"--compare={tmp_path / 'old'}")
+    ((ours, theirs),) = eval_base_model.main(argv).values()
+    edit_json(tmp_path / "old/results.json", versions={"ssn_superpixels": "2.4.0"})
+    if is_changed:
+        assert "0.png differently; evaluate it again" in fails_with(eval_base_model.main, argv, capsys)
+    else:
+        ((ours, theirs),) = eval_base_model.main(argv).values()
+    assert ours["asa"] == theirs["asa"]
 
 
 @pytest.mark.slow
