@@ -12,25 +12,27 @@ from lib.files.images import read_image_shape, read_stored
 
 
 def find_changed_mask(dataset: FolderDataset) -> Path | None:
-    """Return a mask in which version 2.4 took 255 for void, or a few blended values for objects."""
+    """Return a mask in which version 2.4 took 255 for void, or blends and shades for objects."""
     is_255_stated = dataset.decision.ignore_label == UNUSED_LABEL or VOC_VOID in (dataset.background or ())
     for image in dataset.image_files:
         for label in dataset.labels[image]:
             if not isinstance(label, LabelMapFile):
                 continue
             labels = dataset.decision.read(label, read_image_shape(image), image).labels
-            *others, largest = np.unique(np.ma.getdata(labels)).tolist()
-            has_white_object = largest == VOC_VOID and VOC_VOID in np.ma.compressed(labels)
-            if has_white_object and len(others) > 1 and others[-1] < MAX_CLASSES and not is_255_stated:
+            values = np.unique(np.ma.getdata(labels)).tolist()
+            is_next_to_classes = len(values) > 2 and values[-1] == VOC_VOID and values[-2] < MAX_CLASSES
+            if is_next_to_classes and VOC_VOID in np.ma.compressed(labels) and not is_255_stated:
                 return label.file
-            if _has_few_blends(label.file, n_labels=len(others) + 1):
+            if _had_further_labels(label.file, values):
                 return label.file
     return None
 
 
-def _has_few_blends(file: Path, n_labels: int) -> bool:
-    """Return True if a file has further colors besides its labels, but fewer than three per label."""
+def _had_further_labels(file: Path, values: list[int]) -> bool:
+    """Return True if a file with these labels has one to three blends per label, or is painted in shades."""
     if file.suffix.lower() == ".npy" or (stored := read_stored(file)).is_lossy:
         return False
-    colors = np.ma.getdata(stored.pixels) @ 256.0 ** np.arange(stored.pixels.shape[2])
-    return n_labels <= len(np.unique(colors)) - n_labels < 3 * n_labels
+    pixels = np.ma.getdata(stored.pixels)[..., :3]
+    n_further = len(np.unique(pixels @ 256.0 ** np.arange(pixels.shape[2]))) - len(values)
+    has_shades = values == [0, 255] and not stored.has_opacity and bool((pixels != pixels[..., :1]).any())
+    return n_further >= len(values) and (n_further < 3 * len(values) or has_shades)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import Image, ImageOps
 
 import eval_base_model
 import eval_optflow_composite_model
@@ -160,14 +160,15 @@ def test_a_folder_that_does_not_fit_is_rejected(change, options, message, evalua
     assert read_files("old") == before
 
 
-def write_disks(root, factor=1, mode="L", gray=0):
+def write_disks(root, factor=1, white=None, gray=0):
     """Write masks that were `factor` times as large. The first one has a pixel with the value `gray`."""
     rows, cols = np.indices((48 * factor, 64 * factor)) / factor
     for idx in range(3):
         mask = Image.fromarray(np.uint8(255) * (np.hypot(rows - 24, cols - 25 - 5 * idx) < 15)).reduce(factor)
         photo = mask.point(lambda value: 60 + value // 2)
         mask.putpixel((0, 0), 0 if idx else gray)
-        for folder, image in (("images", photo), ("masks", mask.convert(mode))):
+        painted = ImageOps.colorize(mask, "black", white) if white else mask
+        for folder, image in (("images", photo), ("masks", painted)):
             (root / folder).mkdir(parents=True, exist_ok=True)
             image.save(root / folder / f"{idx}.png")
 
@@ -181,8 +182,10 @@ def write_disks(root, factor=1, mode="L", gray=0):
         ({"gray": 3}, ["--ignore_label=3"], True),
         ({"gray": 3}, ["--ignore_label=-1"], False),
         ({"factor": 2}, [], True),
-        ({"factor": 2, "mode": "RGB"}, [], True),
+        ({"factor": 2, "white": "red"}, [], True),
         ({"factor": 4}, [], False),
+        ({"factor": 4, "white": "red"}, [], False),
+        ({"factor": 4, "white": (250, 251, 251)}, [], True),
     ],
 )
 def test_a_folder_of_version_2_4_needs_masks_that_it_read_alike(masks, options, is_changed, tmp_path, capsys):

@@ -277,8 +277,17 @@ def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np
     known = (voc_colors() @ to_integer).tolist()
     if set(present.tolist()) <= set(known):
         return np.array([known.index(color) for color in present])[labels]
-    labels = _without_soft_edges(labels, colors, file)
-    return labels + int(present[0] > 0)  # The label 0 is reserved for black.
+    sharp = _without_soft_edges(labels, colors, file)
+    is_soft = sharp != labels
+    if is_soft.any() and _is_black_and_white(colors[~is_soft]):  # Its shades are inexact paint, not objects.
+        return np.where(present[sharp] // to_integer[0] > 127, 255, 0)
+    return sharp + int(present[0] > 0)  # The label 0 is reserved for black.
+
+
+def _is_black_and_white(colors: np.ndarray) -> bool:
+    """Return True if some of the colors (N, 3) are nearly black, and all others are nearly white."""
+    is_black, is_white = ((np.abs(colors - level) < _MAX_RIPPLE).all(axis=1) for level in (0.0, 255.0))
+    return bool(is_black.any() and is_white.any() and (is_black | is_white).all())
 
 
 def _read_paint(pixels: np.ndarray) -> np.ndarray:

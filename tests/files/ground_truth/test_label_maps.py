@@ -92,6 +92,26 @@ def test_soft_edges_of_colours(tmp_path):
     assert np.unique(labels[5::5, 5::5]).size == np.unique(labels).size == 3
 
 
+@pytest.mark.parametrize("black", [(0, 0, 0), (7, 8, 8)])
+@pytest.mark.parametrize(
+    ("shade", "n_labels"), [((250, 251, 251), 2), ((255, 255, 253), 2), ((255, 255, 0), 3)]
+)
+def test_the_shades_of_white_in_a_painted_mask_are_one_object(tmp_path, black, shade, n_labels):
+    rows, cols = np.indices((320, 320))
+    disk = np.hypot(rows - 160, cols - 160) < 100
+    painted = np.uint8([black, (255, 255, 255), shade])[disk * (1 + (rows > 159))]
+    Image.fromarray(painted).reduce(4).save(tmp_path / "a.png")
+    labels = read_label_map(tmp_path / "a.png")
+    assert len(np.unique(labels)) == n_labels
+    assert np.count_nonzero(labels != labels[0, 0]) == pytest.approx(np.pi * 25**2, rel=0.02)
+    assert labels[0, 0] == 0 or n_labels == 3
+
+
+def test_close_colors_are_different_objects_in_a_mask_with_hard_edges(tmp_path):
+    Image.fromarray(np.uint8([(0, 0, 0), (0, 0, 1), (255, 255, 254)])[LABELS]).save(tmp_path / "a.png")
+    np.testing.assert_array_equal(read_label_map(tmp_path / "a.png"), LABELS)
+
+
 def test_white_may_come_first_in_a_palette(tmp_path):
     """As in a GIF file that Pillow writes."""
     for inside in (MASK, 255 - MASK):
