@@ -215,9 +215,10 @@ def test_folders_of_the_same_images_share_the_detector(argv, monkeypatch):
     monkeypatch.setattr(ContourNetwork, "detect", detect)
     for name, counts in {"a": {"100": 5, "101": 7}, "b": {"102": 9}, "c": {"100": 8, "101": 6}}.items():
         write_stripes(name, counts)
+    write_stripes("whole", {"100": 4, "101": 5, "102": 6, "103": 7})
     argv += ["--base_model_weights=fast", "--out_dir=results"]
-    eval_base_model.main([*argv[:-1], "--compare", "a", "b", "c"])
-    assert detect.call_count == 2 + 1 + 4  # for the images of a and c, of b, and of the dataset
+    eval_base_model.main([*argv[:-1], "--compare", "a", "b", "c", "whole"])
+    assert detect.call_count == 2 + 1 + 4  # for the images of a and c, of b, and of the whole dataset
 
     (alone,) = eval_base_model.main([*argv, "--compare", "c"]).values()
     (extended,) = eval_base_model.main([*argv, "--resume", "--compare", "a", "b", "c"]).values()
