@@ -32,6 +32,7 @@ SIZES = {"small": (426, 240), "large": (1920, 1080)}  # width and height
 # The stand-in labels do not follow the edges of the frames, so they would be rejected as samples.
 FOLDERS = "--data_root frames --labels labels --ignore_label -1"
 TABLE = "--data_root samples.csv --ignore_label -1"
+TWO_COUNTS = f"eval_base_model.py {TABLE} --nspix 100 200"
 COMMANDS = {
     "start": "segment.py --version",
     "image": "segment.py frames/00000.jpg --out out.png",
@@ -49,7 +50,8 @@ COMMANDS = {
     "saved edits": "propagate_masks.py clip.mp4 --labels saved/annotation.json",
     "classification": f"classify_superpixels.py frames {FOLDERS}",
     "evaluation": f"eval_base_model.py {FOLDERS} --nspix 200 --nworkers 0",
-    "comparison": f"eval_base_model.py {TABLE} --nspix 100 200 --compare grid --out_dir out",
+    "comparison": f"{TWO_COUNTS} --compare grid --out_dir out",
+    "stored comparison": f"{TWO_COUNTS} --compare before --out_dir out",
     "training step": f"train_base_model.py {FOLDERS} --train_iter 1 --nworkers 0",
     "accurate image": "segment.py frames/00000.jpg --base_model_weights accurate --out out.png",
     "accurate flow": "segment.py clip.mp4 --flow --comp_model_weights accurate_flow --out out.mp4",
@@ -182,6 +184,12 @@ def write_inputs(frames: Sequence[np.ndarray], size: tuple[int, int], root: Path
     work.save(root / "saved")
 
 
+def split_command(line: str) -> list[str]:
+    """Return the arguments of a command, with the path of its script."""
+    script, *options = line.split()
+    return [str(cli.REPO_ROOT / script), *options]
+
+
 def measure(arguments: Sequence[str], inputs: Path) -> Result:
     """Run Python in a new folder that links to the inputs."""
     command = [sys.executable, "-c", LAUNCHER, sys.executable, *arguments]
@@ -204,10 +212,7 @@ def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result
     names = list(COMMANDS | PROGRAMS)
     parser.add_argument("--tasks", nargs="+", choices=names, metavar="TASK", help=f"run only some of {names}")
     args = parser.parse_args(argv)
-    tasks = {
-        (name, "command"): [str(cli.REPO_ROOT / line.split()[0]), *line.split()[1:]]
-        for name, line in COMMANDS.items()
-    }
+    tasks = {(name, "command"): split_command(line) for name, line in COMMANDS.items()}
     tasks |= {(name, "Python"): ["-c", PRELUDE + program] for name, program in PROGRAMS.items()}
     visit = "-m", "benchmarks.demo_visit", "clip.mp4"
     tasks |= {(name, "web demo"): [*visit, *arguments] for name, arguments in VISITS.items()}
@@ -216,6 +221,8 @@ def main(argv: Sequence[str] | None = None) -> dict[tuple[str, str, str], Result
     for size, pixels in SIZES.items():
         with tempfile.TemporaryDirectory() as inputs:
             write_inputs(frames, pixels, Path(inputs))
+            if "stored comparison" in (args.tasks or names):
+                measure([*split_command(TWO_COUNTS), f"--out_dir={inputs}/before"], Path(inputs))
             for name, interface in sorted(tasks, key=lambda task: names.index(task[0])):
                 if name in (args.tasks or names):
                     result = results[name, interface, size] = measure(tasks[name, interface], Path(inputs))

@@ -21,6 +21,13 @@ def test_a_task_is_measured_through_both_interfaces(tmp_path, monkeypatch):
     assert all(each.processor_seconds > 0.1 and 0.05 < each.gigabytes < 5 for each in results.values())
 
 
+def test_the_stored_comparison_has_an_earlier_evaluation(tmp_path, monkeypatch):
+    monkeypatch.setattr(benchmark_speed, "SIZES", {"small": (48, 32)})
+    write_frames(tmp_path / "clip", translated_frames(2, 1, 1))
+    results = benchmark_speed.main([str(tmp_path / "clip"), "--tasks", "stored comparison"])
+    assert list(results) == [("stored comparison", "command", "small")]
+
+
 @pytest.mark.parametrize("source", [benchmark_speed.FOLDERS, benchmark_speed.TABLE])
 def test_the_stand_in_labels_are_accepted_as_ground_truth(tmp_path, monkeypatch, source):
     monkeypatch.chdir(tmp_path)
