@@ -11,7 +11,7 @@ automatic  The moving objects of a whole video get three clicks in one frame, wh
 
 The first two take the first 60 frames of DAVIS 2017 videos with a rider, and the last one takes SBI2015.
 
-    python -m benchmarks.benchmark_corrections rounds DAVIS2017/DAVIS --plot docs/corrections.png
+    python -m benchmarks.benchmark_corrections rounds DAVIS2017/DAVIS --plot benchmarks/corrections.png
 """
 
 import argparse

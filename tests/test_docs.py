@@ -17,7 +17,7 @@ from lib.runtime.defaults import SHIPPED_WEIGHTS
 
 REPO_ROOT = Path(__file__).parent.parent
 PAGES = [REPO_ROOT / "README.md", *REPO_ROOT.glob("docs/*.md"), *REPO_ROOT.glob("[a-z]*/README.md")]
-PAGES += [REPO_ROOT / "CONTRIBUTING.md", REPO_ROOT / "benchmarks/timings.md"]
+PAGES += [REPO_ROOT / "CONTRIBUTING.md", *REPO_ROOT.glob("benchmarks/[a-z]*.md")]
 TEXTS = {page.relative_to(REPO_ROOT).as_posix(): page.read_text("utf-8") for page in sorted(PAGES)}
 SCRIPTS = sorted(path.stem for path in REPO_ROOT.glob("*.py") if "cli.run(" in path.read_text())
 

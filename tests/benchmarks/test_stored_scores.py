@@ -181,10 +181,10 @@ def read_propagation(dataset, masks, method):
 def test_the_rows_of_the_moving_objects(method, title):
     scores = read_propagation("davis", "none", f"fast_flow {method}")
     cells = [f"{np.mean(column):.3f} ± {sem(column):.3f}" for column in scores.T]
-    assert f"| {title} | {' | '.join(cells)} |" in read_pages("video_masks")
+    assert f"| {title} | {' | '.join(cells)} |" in read_pages("../benchmarks/video_masks")
 
 
 def test_the_row_of_the_propagation():
     j, f = read_propagation("davis2017", "first", "fast_flow").mean(axis=0)
     row = f"| `fast_flow` | {j:.3f} | {f:.3f} | {(j + f) / 2:.3f} |"
-    assert row in read_pages("video_masks")
+    assert row in read_pages("../benchmarks/video_masks")
