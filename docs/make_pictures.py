@@ -309,6 +309,8 @@ def plot_accuracy_time(
         offset, alignment = ((8, 15), "right") if is_ours else ((0, -15), "center")
         if is_ours and point == max(points[each] for each in (highlighted, *curve)):
             offset, alignment = (-8, 15), "left"  # The curve is flat at its end.
+        if not is_ours and point == min(points.values()):
+            offset = 0, 15  # The two fastest methods are close.
         style = {"color": color, "weight": weight, "size": 12, "ha": alignment, "va": "center"}
         axes.annotate(name, point, offset, textcoords="offset points", **style)
     axes.margins(0.15)
