@@ -13,10 +13,7 @@ from lib.pipeline.merging.merge_cost import MergeCost
 from lib.pipeline.merging.merge_tree import MergeTree, merge_graph
 from lib.pipeline.merging.upsampling import upsample_labels
 from lib.pipeline.preprocessing.image import Picture
-from lib.pipeline.regions.connectivity import (
-    OUTSIDE,
-    look_up,
-)
+from lib.pipeline.regions.connectivity import OUTSIDE, look_up
 from lib.pipeline.regions.counts import enforce_count
 from lib.pipeline.regions.region_graph import RegionGraph, rebuild_graph
 from lib.runtime.errors import InputError
