@@ -3,12 +3,15 @@
 from pathlib import Path
 
 import numpy as np
+from scipy.ndimage import maximum_filter
 
 from lib.datasets.folder import FolderDataset
 from lib.files.ground_truth.label_maps import VOC_VOID, LabelMapFile
 from lib.files.ground_truth.legends import MAX_CLASSES
 from lib.files.ground_truth.meaning import UNUSED_LABEL
 from lib.files.images import read_image_shape, read_stored
+
+_SIDE = 5  # pixels; a shade fills such a square, and the blends of an edge do not
 
 
 def find_changed_mask(dataset: FolderDataset) -> Path | None:
@@ -34,5 +37,6 @@ def _had_further_labels(file: Path, values: list[int]) -> bool:
         return False
     pixels = np.ma.getdata(stored.pixels)[..., :3]
     n_further = len(np.unique(pixels @ 256.0 ** np.arange(pixels.shape[2]))) - len(values)
-    has_shades = values == [0, 255] and not stored.has_opacity and bool((pixels != pixels[..., :1]).any())
+    is_pure = (pixels == 0).all(axis=2) | (pixels == 255).all(axis=2)
+    has_shades = values == [0, 255] and not stored.has_opacity and not maximum_filter(is_pure, _SIDE).all()
     return n_further >= len(values) and (n_further < 3 * len(values) or has_shades)

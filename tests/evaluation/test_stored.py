@@ -186,6 +186,7 @@ def write_disks(root, factor=1, white=None, gray=0):
         ({"factor": 4}, [], False),
         ({"factor": 4, "white": "red"}, [], False),
         ({"factor": 4, "white": (250, 251, 251)}, [], True),
+        ({"factor": 4, "white": (250, 250, 250)}, [], True),
     ],
 )
 def test_a_folder_of_version_2_4_needs_masks_that_it_read_alike(masks, options, is_changed, tmp_path, capsys):
@@ -193,13 +194,14 @@ def test_a_folder_of_version_2_4_needs_masks_that_it_read_alike(masks, options, 
     argv = [f"--data_root={tmp_path / 'data'}", "--nspix=6", *options]
     eval_base_model.main([*argv, f"--out_dir={tmp_path / 'old'}"])
     argv.append(f"--compare={tmp_path / 'old'}")
-    ((ours, theirs),) = eval_base_model.main(argv).values()
+    ((ours, theirs),) = eval_base_model.main(argv).values()  # A folder of this version always fits.
+    assert ours["asa"] == theirs["asa"]
     edit_json(tmp_path / "old/results.json", versions={"ssn_superpixels": "2.4.0"})
     if is_changed:
         assert "0.png differently; evaluate it again" in fails_with(eval_base_model.main, argv, capsys)
     else:
-        ((ours, theirs),) = eval_base_model.main(argv).values()
-    assert ours["asa"] == theirs["asa"]
+        ((_, relabeled),) = eval_base_model.main(argv).values()
+        assert relabeled["asa"] == theirs["asa"]
 
 
 @pytest.mark.slow

@@ -166,6 +166,8 @@ def read_colors(file: Path) -> tuple[dict[int, Key], bool]:
     colors, has_palette = {number: color_key(color) for number, color in medians.items()}, False
     with suppress(UnidentifiedImageError), Image.open(file) as opened:
         has_palette = opened.mode == "P"
+    if not has_palette and list(colors) == [0, 255] and _is_black_and_white(np.array([*medians.values()])):
+        return {0: 0, 255: 255}, False  # The shades of a painted mask do not name classes.
     is_inverting = colors == {0: 255, max(colors, default=0): 0}
     if is_inverting or len(set(colors.values())) < len(colors):  # The palette is only for display.
         return {}, True
@@ -270,6 +272,9 @@ def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np
         grays = colors[..., 0]
         if grays.dtype in (np.uint8, np.uint16):
             grays = _without_soft_edges(grays, colors[..., :1], file)
+            # Next to pure white, dark grays may be class numbers, with 255 for void.
+            if _is_painted_binary(colors, grays != colors[..., 0]) and (grays[grays > 127] != 255).any():
+                return np.where(grays > 127, 255, 0)
         return cast_labels(grays, np.int32 if grays.dtype.itemsize < 4 else np.int64, file)
     to_integer = np.array([1 << 32, 1 << 16, 1])
     present, labels = np.unique(colors @ to_integer, return_inverse=True)
@@ -278,14 +283,18 @@ def _colors_to_labels(colors: np.ndarray, stored: StoredImage, file: Path) -> np
     if set(present.tolist()) <= set(known):
         return np.array([known.index(color) for color in present])[labels]
     sharp = _without_soft_edges(labels, colors, file)
-    is_soft = sharp != labels
-    if is_soft.any() and _is_black_and_white(colors[~is_soft]):  # Its shades are inexact paint, not objects.
+    if _is_painted_binary(colors, sharp != labels):
         return np.where(present[sharp] // to_integer[0] > 127, 255, 0)
     return sharp + int(present[0] > 0)  # The label 0 is reserved for black.
 
 
+def _is_painted_binary(colors: np.ndarray, is_soft: np.ndarray) -> bool:
+    """Return True if a mask (H, W, C) has soft edges, and otherwise only shades of black and white."""
+    return bool(is_soft.any()) and _is_black_and_white(colors[~is_soft])
+
+
 def _is_black_and_white(colors: np.ndarray) -> bool:
-    """Return True if some of the colors (N, 3) are nearly black, and all others are nearly white."""
+    """Return True if some of the colors (N, C) are nearly black, and all others are nearly white."""
     is_black, is_white = ((np.abs(colors - level) < _MAX_RIPPLE).all(axis=1) for level in (0.0, 255.0))
     return bool(is_black.any() and is_white.any() and (is_black | is_white).all())
 

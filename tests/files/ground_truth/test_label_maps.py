@@ -92,19 +92,44 @@ def test_soft_edges_of_colours(tmp_path):
     assert np.unique(labels[5::5, 5::5]).size == np.unique(labels).size == 3
 
 
+def paint_disk(colors):
+    """Return a disk of radius 25 with soft edges, given the colors of the background and of its halves."""
+    rows, cols = np.indices((320, 320))
+    disk = np.hypot(rows - 160, cols - 160) < 100
+    return Image.fromarray(np.uint8(colors)[disk * (1 + (rows > 159))]).reduce(4)
+
+
 @pytest.mark.parametrize("black", [(0, 0, 0), (7, 8, 8)])
 @pytest.mark.parametrize(
     ("shade", "n_labels"), [((250, 251, 251), 2), ((255, 255, 253), 2), ((255, 255, 0), 3)]
 )
 def test_the_shades_of_white_in_a_painted_mask_are_one_object(tmp_path, black, shade, n_labels):
-    rows, cols = np.indices((320, 320))
-    disk = np.hypot(rows - 160, cols - 160) < 100
-    painted = np.uint8([black, (255, 255, 255), shade])[disk * (1 + (rows > 159))]
-    Image.fromarray(painted).reduce(4).save(tmp_path / "a.png")
+    paint_disk([black, (255, 255, 255), shade]).save(tmp_path / "a.png")
     labels = read_label_map(tmp_path / "a.png")
     assert len(np.unique(labels)) == n_labels
     assert np.count_nonzero(labels != labels[0, 0]) == pytest.approx(np.pi * 25**2, rel=0.02)
     assert labels[0, 0] == 0 or n_labels == 3
+
+
+@pytest.mark.parametrize(
+    ("grays", "expected"),
+    [
+        ((0, 255, 250), [0, 255]),
+        ((8, 251, 255), [0, 255]),
+        ((6, 253, 253), [0, 255]),
+        ((0, 255, 2), [0, 2, 255]),
+        ((3, 255, 255), [3, 255]),
+    ],
+)
+def test_the_shades_of_a_gray_mask_are_joined_but_its_class_numbers_are_not(tmp_path, grays, expected):
+    paint_disk(grays).save(tmp_path / "a.png")
+    assert np.unique(read_label_map(tmp_path / "a.png")).tolist() == expected
+
+
+def test_the_shades_of_a_painted_mask_do_not_name_its_classes(tmp_path):
+    paint_disk([(7, 8, 8), (255, 255, 255), (250, 251, 251)]).save(tmp_path / "shaded.png")
+    paint_disk([(0, 0, 0), (255, 255, 255), (255, 255, 255)]).save(tmp_path / "pure.png")
+    assert read_colors(tmp_path / "shaded.png") == read_colors(tmp_path / "pure.png")
 
 
 def test_close_colors_are_different_objects_in_a_mask_with_hard_edges(tmp_path):
