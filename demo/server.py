@@ -7,6 +7,7 @@ import signal
 import sys
 import tempfile
 import time
+import warnings
 from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
@@ -81,6 +82,7 @@ def restrict_to_own_files(app: Any) -> Any:
 def serve(args: Namespace) -> NoReturn:
     """Serve the page until a signal stops the program."""
     logging.getLogger("httpx").setLevel(logging.WARNING)  # Gradio tests its own server with it.
+    warnings.filterwarnings("ignore", "The `(docs|redoc)_url` parameter")  # Gradio passes these to FastAPI.
     Image.MAX_IMAGE_PIXELS = int(args.max_megapixels * 5e5)  # Pillow rejects images of twice this size.
     tiff.max_pixels = args.max_megapixels * 1e6
     if args.host not in ("127.0.0.1", "localhost", "::1", "[::1]"):

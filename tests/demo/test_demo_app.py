@@ -1194,7 +1194,7 @@ def test_closing_the_terminal_removes_the_files_of_a_page_on_the_ipv6_loopback(t
     command = [sys.executable, cli.REPO_ROOT / "demo_app.py", f"--host={host}", f"--port={port}"]
     options = {"env": os.environ | {"TMPDIR": str(tmp_path)}, "stdout": subprocess.PIPE}
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
-    with subprocess.Popen(command, **options) as server:
+    with subprocess.Popen(command, stderr=subprocess.STDOUT, **options) as server:
         try:
             assert server.stdout.readline().startswith(b"page at")
             assert list(tmp_path.glob("superpixels_page_*"))
