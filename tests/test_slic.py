@@ -5,6 +5,7 @@ import slic_reference as reference
 import torch
 import torch.nn.functional as F
 
+import lib.slic
 from helpers import SHAPES_AND_COUNTS
 from lib.cell_grid import CellGrid, compute_grid_shape
 from lib.runtime.defaults import DISTANCES
@@ -209,6 +210,17 @@ def test_labels_equal_assignment(shape, n_spixels, is_masked, sample_step, dista
     lazy, eager = (slic(features, n_spixels, only_labels=each, **options) for each in (True, False))
     torch.testing.assert_close(lazy.labels(), eager.labels())
     torch.testing.assert_close(lazy.affinity, eager.affinity)
+
+
+def test_labels_alone_do_not_copy_the_features_for_each_chunk(monkeypatch):
+    monkeypatch.setattr(lib.slic, "_CPU_CHUNK_BYTES", 1)  # Each chunk is as small as possible.
+    features, allocated = make_features((120, 160), channels=20), []
+    for layout in (torch.channels_last, torch.contiguous_format):
+        arranged = features.contiguous(memory_format=layout)
+        with torch.profiler.profile(profile_memory=True) as profile:
+            slic(arranged, 48, n_iter=2, only_labels=True).labels()
+        allocated.append(sum(max(0, event.self_cpu_memory_usage) for event in profile.events()))
+    assert allocated[1] < allocated[0] + 2 * features.nbytes
 
 
 @pytest.mark.parametrize("is_masked", [False, True])
