@@ -4,7 +4,7 @@ Each run reads a tiled TIFF file and writes a label TIFF, in a new process. Our 
 The baseline is scikit-image's SLIC on the same tiles, each segmented on its own. `seams` is the largest
 fraction of boundary pixels in a row or a column, relative to the 99th percentile of all rows or columns. The
 edges between the images of the mosaic do not count. This needs Linux, rasterio, 6 GB of disk space, and
-8 GB of memory for the untiled reference.
+11 GB of memory for the untiled reference.
 """
 
 import math
