@@ -136,7 +136,7 @@ def build_parser() -> cli.Parser:
         "--megapixels",
         type=positive_float,
         nargs="+",
-        default=[100, 900],
+        default=[100, 400],
         help="generate mosaics of these sizes",
     )
     parser.add_argument(
